@@ -184,12 +184,12 @@ def kubeadm(machine):
 
     def kubelet():
         container = yaml.safe_load(machine.here(file.read_text()))["spec"]["containers"][0]
-        programs = machine.root / "bin" if "/kelson:" in container["image"] else PEERS
+        programs = machine.root / "bin" if "-kelson." in container["image"] else PEERS
         environment = {variable["name"]: variable["value"] for variable in container.get("env", [])}
         machine.start([programs / container["command"][0], *container["command"][1:]], environment)
 
     def follow_the_guide():
-        machine.shell(*blocks("kubeadm", "sh"))
+        machine.shell(*(block for block in blocks("kubeadm", "sh") if "manifests/etcd.yaml" in block))
         kubelet()
 
     machine.moves(kubelet, follow_the_guide)

@@ -3,8 +3,9 @@
 
 usage: packages/image/build.py [PROGRAM...]     default: target/dist/kelson, as `cargo build --profile dist` leaves it
 
-Programs for several architectures make one image for all of them. It has two tags: the program's version, and the version with
-`-bitnami`, which takes the variables and paths of Bitnami's image. A program that is linked to libraries gets those of this machine. The
+Programs for several architectures make one image for all of them. It has three tags: the program's version; the version with
+`-bitnami`, which takes the variables and paths of Bitnami's image; and `ETCD_VERSION-kelson.VERSION`, which stands in for Kubernetes'
+etcd image. A program that is linked to libraries gets those of this machine. The
 shell and the certificates of authorities come from Debian's packages `busybox-static` and `ca-certificates`, by apt-get, or from those in
 the directory $PACKAGES.
 """
@@ -27,6 +28,8 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 # Bitnami's number, which charts and volumes know.
 USER = 1001
+# kubeadm sets no user, and gives the keys and the data to root.
+KUBERNETES_USER = 0
 # What tools and people call in a running container.
 APPLETS = """sh [ awk basename cat chmod chown cp cut date df dirname du env find grep head hostname id kill ls mkdir mktemp mv ps
     rm sed seq sleep sort stat tail tar test touch tr true wc wget xargs""".split()
@@ -57,6 +60,16 @@ class Layer:
             if str(parent) not in self.entries:
                 self.add(str(parent))
         self.entries[path] = entry, content
+
+    def add_names(self, paths, content):
+        """Adds one program under several paths. Unlike symbolic links, hard links survive `docker cp` of a single path."""
+        first, *others = sorted(paths)
+        self.add(first, content=content)
+        for path in others:
+            self.add(path, content=b"")
+            entry = self.entries[path][0]
+            entry.type = tarfile.LNKTYPE
+            entry.linkname = first
 
     def tar(self):
         out = io.BytesIO()
@@ -126,9 +139,7 @@ def server(program):
         sections = subprocess.run(["readelf", "--section-headers", "--wide", program], capture_output=True, text=True, check=True)
         if " .symtab " in sections.stdout:
             subprocess.run(["strip", stripped.name], check=True)
-        layer.add("usr/local/bin/kelson", content=Path(stripped.name).read_bytes())
-    for name in NAMES:
-        layer.add(f"usr/local/bin/{name}", link="kelson")
+        layer.add_names([f"usr/local/bin/{name}" for name in ["kelson", *NAMES]], Path(stripped.name).read_bytes())
     for file in (ROOT / "LICENSE", program.with_name("THIRD-PARTY-LICENSES")):
         if file.exists():
             layer.add(f"usr/share/doc/kelson/{file.name}", 0o644, content=file.read_bytes())
@@ -150,6 +161,14 @@ def bitnami():
     return layer
 
 
+def kubernetes():
+    """The data directories that manifests for etcd's images use, owned by root."""
+    layer = Layer()
+    for place in ["var/etcd", "var/lib/etcd"]:
+        layer.add(place)
+    return layer
+
+
 class Layout:
     """A directory in the form that `skopeo copy oci:DIRECTORY:TAG` and `podman pull oci:DIRECTORY:TAG` read."""
 
@@ -167,13 +186,13 @@ class Layout:
         (self.blobs / digest).write_bytes(content)
         return {"mediaType": f"application/vnd.oci.image.{kind}", "digest": f"sha256:{digest}", "size": len(content)}
 
-    def image(self, architecture, config, layers):
+    def image(self, architecture, user, config, layers):
         # Not compressed: every compressor makes other bytes of them, and registries' tools compress on the way.
         layers = [self.blob(layer, "layer.v1.tar") for layer in layers]
         config = {
             "architecture": architecture,
             "os": "linux",
-            "config": {"User": str(USER), "StopSignal": "SIGTERM", "ExposedPorts": {"2379/tcp": {}, "2380/tcp": {}}, **config},
+            "config": {"User": str(user), "StopSignal": "SIGTERM", "ExposedPorts": {"2379/tcp": {}, "2380/tcp": {}}, **config},
             "rootfs": {"type": "layers", "diff_ids": [layer["digest"] for layer in layers]},
         }
         manifest = {
@@ -221,15 +240,22 @@ def main():
         "Volumes": {"/bitnami/etcd": {}},
         "WorkingDir": "/opt/bitnami/etcd",
     }
+    # Installers' manifests bring their own volumes and probes.
+    as_kubernetes = {"Cmd": ["/usr/local/bin/etcd"], "Env": [path], "WorkingDir": "/"}
+    etcd_version = re.search(r'const ETCD_VERSION: &str = "(.+)"', (ROOT / "src/config/mod.rs").read_text())[1]
     images, bitnamis = [], []
+    stand_ins = []
     for program in programs:
         with program.open("rb") as file:
             architecture = ARCHITECTURES[struct.unpack("<H", file.read(20)[18:])[0]]
         layers = [system(architecture).tar(), server(program).tar()]
-        images.append(layout.image(architecture, plain, layers))
-        bitnamis.append(layout.image(architecture, as_bitnami, [*layers, bitnami().tar()]))
+        images.append(layout.image(architecture, USER, plain, layers))
+        bitnamis.append(layout.image(architecture, USER, as_bitnami, [*layers, bitnami().tar()]))
+        stand_ins.append(layout.image(architecture, KUBERNETES_USER, as_kubernetes, [*layers, kubernetes().tar()]))
     layout.tag(version, images)
     layout.tag(f"{version}-bitnami", bitnamis)
+    # kubeadm compares tags as semantic versions, in which this one follows Kubernetes' own "3.7.3-0".
+    layout.tag(f"{etcd_version}-kelson.{version}", stand_ins)
 
 
 if __name__ == "__main__":

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the image twice, which must give the same bytes, unpacks both tags, and runs them as a container does: as the image's user, with processes,
+# Builds the image twice, which must give the same bytes, unpacks its tags, and runs them as a container does: as the image's user, with processes,
 # mounts and network of their own.
 # usage: packages/image/test.sh [PROGRAM...]     default: as build.py; needs root. Of several architectures it runs this machine's.
 set -euo pipefail
@@ -41,7 +41,7 @@ enter = """
     mkdir -p "$0/proc" "$0/dev" && mount -t proc proc "$0/proc" && mount --bind /dev "$0/dev" && "$0/bin/busybox" ip link set lo up
     exec chroot --userspec="$1:0" --groups= "$0" /bin/env -i "$2" healthy="$3" sh -euc "cd $4; $5" "$@"
 """
-healthy = " ".join(config["Healthcheck"]["Test"][1:])
+healthy = " ".join(config.get("Healthcheck", {}).get("Test", [])[1:])
 # The script sees nothing but the command.
 arguments = [root, config["User"], config["Env"][0], healthy, config["WorkingDir"], "shift 4; " + script, *command]
 os.execvp("unshare", ["unshare", "--mount", "--pid", "--net", "--fork", "--kill-child", "sh", "-euc", enter, *arguments])
@@ -92,3 +92,16 @@ inside "$version-bitnami" '
   [ "$(etcdctl get greeting --print-value-only)" = hello ] || { cat log; exit 1; }
   kill $!; wait $!'
 echo "ok $version-bitnami"
+
+stand_in=$(sed -n '3s/ .*//p' "$scratch/first")
+unpack "$stand_in"
+inside "$stand_in" '
+  [ "$(id -u)" = 0 ]
+  etcd --version | grep -x "etcd Version: '"${stand_in%%-*}"'"
+  # Installers copy single programs out of the image, without following links.
+  for name in etcd etcdctl etcdutl; do cp -P /usr/local/bin/$name /tmp; /tmp/$name --help >/dev/null; done
+  "$@" 2>/tmp/log &
+  for _ in $(seq 200); do etcdctl endpoint health 2>/dev/null && break; sleep 0.1; done
+  /tmp/etcdctl put greeting hello
+  kill $!; wait $!'
+echo "ok $stand_in"

@@ -19,6 +19,7 @@ STORAGE = "--storage=small-cache,encrypted,lost-index"
 STORES = "tests/stores/run.sh s3 az"
 DEPLOY = "GUIDES_PYTHON=/usr/bin/python3 deploy/test"
 IMAGE = 'PACKAGES="$TOOLS/image-packages" packages/image/test.sh "$KELSON"'
+KUBEADM = 'PACKAGES="$TOOLS/image-packages" /usr/bin/python3 tests/kubeadm/run.py "$KELSON"'
 QUICK_SCENARIOS = (
     "full-disk one-failed-sync all-syncs-fail one-failed-write read-only torn-tail truncated-segment flipped-bit "
     "rotten-snapshot second-process restore-killed leftovers added-at-once last-term odd-requests empty-hash"
@@ -208,10 +209,17 @@ SUITES = (
     ),
     Suite(
         "image", "deployment",
-        "The container image is reproducible, and both of its tags serve requests.",
+        "The container image is reproducible, and all of its tags serve requests.",
         formats.CHECKS, IMAGE_TOOLS,
         full=IMAGE,
         quick=IMAGE,
+    ),
+    Suite(
+        "kubeadm", "deployment",
+        "The image runs under kubeadm's unedited manifests, through init, join, restart and restore.",
+        formats.CHECKS, (*IMAGE_TOOLS, tools.CURL, tools.PROCPS, tools.PYYAML, tools.KUBERNETES),
+        full=KUBEADM,
+        quick=KUBEADM,
     ),
     Suite(
         "status-page", "deployment",

@@ -31,6 +31,8 @@ def conda(name: str, packages: str, programs: str, check: str) -> Tool:
 
 CC = debian("a C toolchain", "build-essential", "hash cc readelf strip")
 CURL = debian("curl", "curl", "hash curl")
+PROCPS = debian("procps", "procps", "hash ps")
+PYYAML = debian("PyYAML", "python3-yaml", "/usr/bin/python3 -c 'import yaml'")
 OPENSSL = debian("OpenSSL", "openssl", "hash openssl")
 VENV = debian("Python's venv module", "python3-venv", "python3 -c 'import ensurepip'")
 NETWORK = debian("network tools", "iproute2 nftables util-linux", "hash ip tc nft unshare nsenter setpriv")
@@ -75,8 +77,8 @@ KUSTOMIZE = conda("kustomize", "kustomize=5.8", "kustomize", "kustomize version"
 KUBERNETES = conda(
     "Kubernetes",
     f"kubernetes-server={KUBERNETES_VERSION} kubernetes-client={KUBERNETES_VERSION}",
-    "kubectl kube-controller-manager kube-scheduler kube-apiserver",
-    f'"$KUBE_BIN/kube-apiserver" --version | grep -F v{KUBERNETES_VERSION}',
+    "kubeadm kubectl kube-controller-manager kube-scheduler kube-apiserver",
+    f'[ -x "$KUBE_BIN/kubeadm" ] && "$KUBE_BIN/kube-apiserver" --version | grep -F v{KUBERNETES_VERSION}',
 )
 # build.sh keeps cached programs of any version.
 LATEST_KUBERNETES = Tool(
