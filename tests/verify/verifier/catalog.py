@@ -64,7 +64,7 @@ SUITES = (
         quick=jepsen("suite endurance --self-heal --time 3m --members 3,5 --seed 1 --rate 200"),
         timeout_minutes=90,
     ),
-    upgrade("a1a0f98", is_quick=True),
+    upgrade("59016ed", is_quick=True),
     Suite(
         "differential", "compatibility",
         "kelson and etcd give the same responses to random requests, except for "
@@ -288,6 +288,7 @@ SUITES = (
         timeout_minutes=120,
         from_source=True,
     ),
+    upgrade("a1a0f98", is_quick=False),
     upgrade("816d222", is_quick=False),
     Suite(
         "known-bugs", "faults",
