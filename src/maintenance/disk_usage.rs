@@ -20,11 +20,12 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// Must be shorter than etcdctl's request timeout.
 const RECLAIM_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// Returns the equivalent of etcd's database size: the last measured size of the data files and the
-/// index. The result is at least [`Node::db_bytes`], because they may be
-/// compressed or lagging, and an in-memory member has none.
+/// Returns the equivalent of etcd's database size: [`Node::db_bytes`] plus the garbage in the data
+/// files. Controllers defragment until the two are close, so the difference must not include the
+/// index or any other space that a defragmentation cannot free.
 pub fn db_file_bytes(node: &Node) -> u64 {
-    node.meter().metrics.disk.checkpoint_bytes.get().unsigned_abs().max(node.db_bytes())
+    let garbage_bytes: u64 = node.store().files().iter().map(|file| file.garbage_bytes()).sum();
+    node.db_bytes() + garbage_bytes
 }
 
 /// Measures the files of a member that has a data directory.

@@ -43,7 +43,7 @@ const GAUGES: [(&str, ReadFn); 7] = [
     ("slow_watchers", |metrics| metrics.mvcc.slow_watchers.get() as f64),
     ("leases", |metrics| metrics.lease.count.get() as f64),
     ("proposals_pending", |metrics| metrics.server.proposals_pending.get() as f64),
-    ("db_bytes", |metrics| metrics.mvcc.db_total_bytes.get() as f64),
+    ("db_bytes", |metrics| metrics.disk.state_bytes.get().max(metrics.mvcc.db_in_use_bytes.get()) as f64),
     ("memory_bytes", |metrics| metrics.process.resident_bytes()),
 ];
 

@@ -460,7 +460,7 @@ impl Mvcc {
                 .gauge("etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes of keys and values that were put."),
             db_total_bytes: registrar.gauge(
                 "etcd_mvcc_db_total_size_in_bytes",
-                "Disk space used by the data files and the index, in bytes; never less than the size in use.",
+                "Bytes in use, plus the bytes that a defragmentation would free.",
             ),
             db_in_use_bytes: registrar
                 .gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "Bytes that count against the storage quota."),

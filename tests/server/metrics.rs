@@ -366,7 +366,7 @@ async fn size_in_use_reaches_quota_and_drops_after_compaction() {
 }
 
 #[tokio::test]
-async fn db_size_matches_files_and_shrinks_after_compaction() {
+async fn files_are_measured_and_shrink_after_compaction() {
     const VALUE_BYTES: usize = 1200 << 10;
     const VALUES: usize = 20;
     let dir = tempfile::tempdir().unwrap();
@@ -384,27 +384,49 @@ async fn db_size_matches_files_and_shrinks_after_compaction() {
         member.maintenance().defragment(pb::DefragmentRequest {}).await.unwrap();
         member.maintenance().status(pb::StatusRequest {}).await.unwrap().into_inner()
     };
-    until_stalled(dir.path(), "the files hold it all", async || {
-        let now = defragmented().await;
-        now.db_size > now.db_size_in_use
-    })
-    .await;
+    let file_bytes = async || {
+        defragmented().await;
+        Scrape::of(&member).await.get("kelson_disk_checkpoint_bytes") as usize
+    };
+    until_stalled(dir.path(), "the files hold it all", async || file_bytes().await > VALUES * VALUE_BYTES).await;
     let full = defragmented().await;
     assert!(full.db_size_in_use > (VALUES * VALUE_BYTES) as i64, "{full:?}");
-    until_stalled(dir.path(), "status and metrics say what the files take", async || {
-        let (said, scrape) = (defragmented().await.db_size as f64, Scrape::of(&member).await);
-        ["etcd_mvcc_db_total_size_in_bytes", "kelson_disk_checkpoint_bytes"].map(|series| scrape.get(series))
-            == [said; 2]
-    })
-    .await;
+    assert_eq!(full.db_size, full.db_size_in_use, "the overhead of the files is not fragmentation");
 
     member.kv().delete_range(delete("0", "a")).await.unwrap();
     member.put("k", "v").await;
     let revision = member.revision().await;
     member.kv().compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
     // Hashing the pre-compaction state may pin the files briefly.
-    until_stalled(dir.path(), "the files have become small", async || defragmented().await.db_size < full.db_size / 2)
+    until_stalled(dir.path(), "the files have become small", async || file_bytes().await < VALUES * VALUE_BYTES / 2)
         .await;
+}
+
+#[tokio::test]
+async fn defragmentation_clears_the_reported_fragmentation() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = Config { data_dir: Some(dir.path().join("m")), ..Config::for_test() };
+    let server = standalone(Server::start(config)).await.unwrap();
+    let channel = tonic::transport::Endpoint::from_shared(server.client_endpoint()).unwrap().connect_lazy();
+    let mut kv = pb::kv_client::KvClient::new(channel.clone());
+    let maintenance = pb::maintenance_client::MaintenanceClient::new(channel);
+    let free_bytes = async || {
+        let status = maintenance.clone().status(pb::StatusRequest {}).await.unwrap().into_inner();
+        let scrape = Scrape::at(&server.client_endpoint()).await;
+        let free =
+            scrape.get("etcd_mvcc_db_total_size_in_bytes") - scrape.get("etcd_mvcc_db_total_size_in_use_in_bytes");
+        [status.db_size - status.db_size_in_use, free as i64]
+    };
+    kv.txn(then((0..100).map(|key| put_op(&key.to_string(), "old")).collect())).await.unwrap();
+    server.node().storage().flusher.commit().await.unwrap();
+
+    // One dead record is too little for the automatic garbage collection.
+    let revision = kv.put(put("0", "new")).await.unwrap().into_inner().header.unwrap().revision;
+    kv.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
+    until("the garbage is reported", async || free_bytes().await.iter().all(|bytes| *bytes > 0)).await;
+    maintenance.clone().defragment(pb::DefragmentRequest {}).await.unwrap();
+    until("no fragmentation is left", async || free_bytes().await == [0, 0]).await;
+    server.shutdown().await;
 }
 
 #[tokio::test]
