@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
+use super::etcd_peers;
 use super::recover::MemberStorage;
 use crate::bootstrap::Error;
 use crate::config::{ClusterState, Config, Url, ids};
@@ -86,7 +87,13 @@ pub async fn resolve(
         && let Some((member_id, cluster_id)) = load_ids(data_dir)?
     {
         let identity = Identity::new(member_id, cluster_id);
-        return Ok(with_members(if data_dir.was_restored()? { identity.restored() } else { identity }));
+        let mut resolved = with_members(if data_dir.was_restored()? { identity.restored() } else { identity });
+        // Flags that have changed since the first start would bootstrap a second cluster under the
+        // stored IDs.
+        if config.cluster_id() != cluster_id || !resolved.initial_members.contains_key(&member_id) {
+            resolved.initial_members.clear();
+        }
+        return Ok(resolved);
     }
     if let Some((member_id, cluster_id)) = known_ids {
         return Ok(with_members(Identity::new(member_id, cluster_id)));
@@ -174,6 +181,7 @@ async fn join_existing(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity
     let mut reason = "--initial-cluster names no other member".to_owned();
     let deadline = first_response_timeout(&**dial) + Duration::from_millis(config.election_timeout_ms);
     let attempts = if other_peer_urls(config).next().is_some() { JOIN_ATTEMPTS } else { 0 };
+    let mut has_kelson_peer = false;
     for attempt in 0..attempts {
         if attempt > 0 {
             tokio::time::sleep(JOIN_RETRY_DELAY).await;
@@ -184,6 +192,7 @@ async fn join_existing(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity
             requests.push(async move { (urls, fetch_members(dial.clone(), url_strings(urls), true, deadline).await) });
         }
         while let Some((urls, response)) = requests.next().await {
+            has_kelson_peer |= response.is_ok();
             match response {
                 Ok(response) if !response.confirmed => {
                     reason = format!("{}: no leader confirmed the member list", url_strings(urls).join(","));
@@ -208,6 +217,14 @@ async fn join_existing(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity
             }
         }
         tracing::info!(reason, "cannot join yet");
+    }
+    let peers: Vec<_> = other_peer_urls(config).collect();
+    if !has_kelson_peer && let Some(url) = etcd_peers::find(&peers, &**dial).await {
+        return Err(Error::Recovery(format!(
+            "cannot join: the peer {url} runs etcd, and {}. If this member was just added, remove it (etcdctl member \
+             remove). If it has run etcd, check --data-dir",
+            etcd_peers::ADVICE
+        )));
     }
     Err(Error::Recovery(format!(
         "the member has no data, and --initial-cluster-state=existing cannot join: {reason}. Check --data-dir. To \

@@ -8,6 +8,8 @@ pub mod discovery;
 mod error;
 pub mod etcd_import;
 pub mod etcd_lineage;
+pub mod etcd_peers;
+pub mod first_start;
 pub mod force_new_cluster;
 pub mod identity;
 pub mod recover;

@@ -6,11 +6,10 @@ use std::time::Duration;
 use crate::config::{Config, ids};
 use crate::raft::Node;
 use crate::raft::transport::Peer;
+use crate::storage::data_dir::IMPORT_RECORD;
 
 /// Time between warnings. A peer that has been silent for this long is reported as missing.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// The file that an import from etcd leaves in the data directory (see `storage::data_dir`).
-const IMPORT_RECORD: &str = "member/imported";
 /// Worded as a condition, because the import record remains after the migration is complete.
 const MIGRATION_HINT: &str = "this member was imported from etcd, and kelson and etcd cannot replicate to each other. \
     If the missing members still run etcd, this member stays unready until a majority is switched to kelson. \

@@ -226,14 +226,19 @@ pub(super) fn check_available(config: &Config) -> Result<(), Error> {
 }
 
 /// Checks that the client ports can be bound, together with `addresses`.
-pub(super) fn check_client_ports(config: &Config, mut addresses: Vec<Address>) -> Result<(), Error> {
+pub(super) fn check_client_ports(config: &Config, addresses: Vec<Address>) -> Result<(), Error> {
+    bind_fixed_ports(config, addresses).map(drop)
+}
+
+/// Binds the fixed TCP ports among the client ports and `addresses`.
+pub(super) fn bind_fixed_ports(config: &Config, mut addresses: Vec<Address>) -> Result<Vec<BoundSocket>, Error> {
     addresses.extend(client_ports(config)?.into_iter().map(|port| port.address));
     // Port 0 is always available. Binding a Unix socket would replace one that may be in use.
     addresses.retain(|address| matches!(address, Address::Tcp(address) if address.port() != 0));
     // Hold all sockets at the same time to detect duplicates.
     let bound: io::Result<Vec<BoundSocket>> =
         addresses.iter().map(|address| socket::bind(address, config.socket_reuse_port)).collect();
-    Ok(bound.map(drop)?)
+    Ok(bound?)
 }
 
 /// Groups the client URLs by address, in their configured order.

@@ -15,6 +15,7 @@ mod rejoin;
 mod status;
 mod storage_guard;
 mod tasks;
+mod tcp_probe;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -32,12 +33,13 @@ use crate::autopilot;
 use crate::backup;
 use crate::base::clock::Clock;
 use crate::base::{blocking, member_scope, memory_budget, task};
+use crate::bootstrap::etcd_import::missing_data;
 use crate::bootstrap::{
-    self, cluster_guards, discovery, etcd_import, force_new_cluster, identity, recover, restore, resync, self_heal,
-    wait_leader,
+    self, cluster_guards, discovery, etcd_import, etcd_peers, first_start, force_new_cluster, identity, recover,
+    restore, resync, self_heal, wait_leader,
 };
 use crate::client::direct::DirectServer;
-use crate::config::{Config, Url};
+use crate::config::{ClusterState, Config, Url};
 use crate::maintenance::certificate_expiry::ExpiryMonitor;
 use crate::maintenance::compactor;
 use crate::maintenance::space_alarm::memory::set_limit;
@@ -232,7 +234,9 @@ impl Server {
             Err(error) => return rejoin::after_open_error(&config, error).await,
             Ok(needs_import) => needs_import,
         };
+        let is_resumed = first_start::resume(&mut config)?;
         if !needs_import && !identity::check_first_start(&config)? && config.data_dir.is_some() {
+            missing_data::reject_nearby_data(&config)?;
             listeners::check_available(&config)?;
         }
         // Load the TLS files early to fail fast, because reading the data may be slow.
@@ -244,7 +248,7 @@ impl Server {
         }
         let backups = backup::configured_store(&config).map_err(Error::Backup)?;
         let is_initialized = identity::check_first_start(&config)?;
-        if config.discovery.is_enabled() && !is_initialized {
+        if config.discovery.is_enabled() && !is_initialized && !is_resumed {
             discovery::discover_members(&mut config).await?;
         }
         let config = Arc::new(config);
@@ -265,18 +269,33 @@ impl Server {
         };
         let dial = PeerDial::shared(&config, &transports);
         // Query the peers before creating anything, so that a rejected member leaves no directory.
+        if !is_initialized {
+            missing_data::reject_etcd_peers(&config, &*dial).await?;
+            if config.autopilot().self_heal && config.initial_cluster_state == ClusterState::New {
+                // Such an applicant creates the directory before it waits for its peers.
+                first_start::save(&config)?;
+            }
+        }
         let first = match self_heal::Applicant::open(&config, rejoin::disk(), dial.clone(), random_u64()?)? {
             Some(applicant) => {
-                match self_heal::serve_during(&config, &transports, &applicant, applicant.run()).await? {
-                    None => return Ok(Attempt::Again),
-                    identity => identity,
+                let peers = identity::other_peer_urls(&config).collect();
+                let identity = tokio::select! {
+                    identity = self_heal::serve_during(&config, &transports, &applicant, applicant.run()) => identity?,
+                    never = etcd_peers::log_while_waiting(peers, &*dial) => match never {},
+                };
+                if identity.is_none() {
+                    return Ok(Attempt::Again);
                 }
+                identity
             }
             None if config.data_dir.is_some() && !is_initialized => {
                 Some(identity::first_identity(&config, &dial).await?)
             }
             None => None,
         };
+        if first.is_some() {
+            first_start::save(&config)?;
+        }
         cluster_guards::reject_other_history(&config, &RealDisk, &dial).await?;
         let storage = match (open().await.map_err(io::Error::other)?, &config.data_dir) {
             (Err(bootstrap::Error::StateLost { index, reason }), Some(dir)) => {
@@ -311,6 +330,7 @@ impl Server {
             Some(data_dir) => self_heal::complete(&config, data_dir, &mut initial_members)?,
             None => Vec::new(),
         };
+        missing_data::warn_unless_imported(&config);
         lifecycle_log::log_defrag_skipped(&config, &storage.store);
         let identity = Arc::new(cluster_guards::attach(identity, &storage).await?);
         metrics.set_member_id(identity.member_id);
@@ -443,16 +463,22 @@ impl Server {
             // below returns.
             if identity.restore_guard.disarm() { Ok::<_, raft::Error>(()) } else { std::future::pending().await }
         };
+        let peers = identity::other_peer_urls(&config).collect();
+        let dial = self.node.peers().dial();
         tokio::select! {
             ready = ready => ready?,
+            never = tcp_probe::accept_while_waiting(&self.node, &config) => match never {},
+            never = etcd_peers::log_while_waiting(peers, &*dial) => match never {},
             never = wait_leader::log_missing_peers(&self.node, &config) => match never {},
             error = self.startup_failure(identity) => return Err(error),
         }
         if !is_new {
             tracing::info!(revision = self.node.store().revision(), "applied all log entries");
         }
-        if let Some(data_dir) = &self.files.data_dir {
+        if let Some(data_dir) = &mut self.files.data_dir {
             data_dir.set_restored(false)?;
+            data_dir.finish_takeover()?;
+            first_start::finish(data_dir, &self.node.storage().wal).await?;
         }
         self.services.probe().set_check_pending(initial_corrupt_check);
         if initial_corrupt_check {

@@ -21,6 +21,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::base::pending_io::PendingIo;
 use crate::persist::raft_types::{Entry, LogId, TypeConfig, Vote, log_id};
 use crate::persist::wal_entry::{from_wal_entry, to_wal_entry};
+use crate::storage::data_dir::Takeover;
 use crate::storage::wal::{Completion, Wal, WalState};
 
 /// Maximum bytes per read, except that the first entry is always returned. This also bounds each
@@ -39,6 +40,8 @@ pub struct LogStore {
     vote_interceptor: Arc<OnceLock<mpsc::Sender<PendingVote>>>,
     /// The disk operations with which a member catches up: log reads and snapshot transfers.
     pub(super) catch_up_io: PendingIo,
+    /// This member's ID and its takeover, if it has started on a provisional import.
+    import: Option<(u64, Arc<Takeover>)>,
     #[cfg(feature = "simulation")]
     observer: Option<Arc<dyn super::sim_observer::Observer>>,
 }
@@ -117,6 +120,7 @@ impl LogStore {
             cache: Arc::new(Mutex::new(cache)),
             vote_interceptor: Arc::default(),
             catch_up_io: PendingIo::default(),
+            import: None,
             #[cfg(feature = "simulation")]
             observer: None,
         })
@@ -127,6 +131,23 @@ impl LogStore {
     #[must_use]
     pub fn with_observer(self, observer: Option<Arc<dyn super::sim_observer::Observer>>) -> Self {
         Self { observer, ..self }
+    }
+
+    /// Makes member `member_id` run `takeover` before it takes part in Raft.
+    pub(super) fn with_takeover(self, member_id: u64, takeover: Option<Arc<Takeover>>) -> Self {
+        Self { import: takeover.map(|takeover| (member_id, takeover)), ..self }
+    }
+
+    /// Makes a provisional import final. This must precede every vote and entry, because etcd would
+    /// start without them.
+    pub(super) async fn take_over_from_etcd(&self) -> io::Result<()> {
+        let Some((_, takeover)) = self.import.clone().filter(|(_, takeover)| !takeover.is_done()) else {
+            return Ok(());
+        };
+        // The blocking pool has a low CPU priority, and an election is waiting.
+        let result = crate::base::blocking::run_on_thread("takeover", move || takeover.run()).await;
+        let result = result.ok_or_else(|| io::Error::other("the takeover thread panicked"))?;
+        result.map_err(|error| io::Error::other(format!("cannot make the import from etcd final: {error}")))
     }
 
     /// Returns the votes that are saved from now on. Only the first caller gets them.
@@ -285,6 +306,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        // A member campaigns with a vote for itself, and saves a leader's committed vote before its
+        // entries. Any other vote was granted in `Node::handle_vote`, or only records a peer's term.
+        if self.import.as_ref().is_some_and(|(own_id, _)| vote.committed || vote.leader_id.voted_for == *own_id) {
+            self.take_over_from_etcd().await?;
+        }
         let bytes = encode(vote)?;
         // Update the cache before the vote is durable. openraft sends the vote as soon as this
         // returns, and a peer that queries it must not see an older vote.

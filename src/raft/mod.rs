@@ -302,6 +302,10 @@ impl Node {
     pub async fn start(options: Options, session: u64, parts: NodeParts) -> Result<Arc<Self>, Error> {
         let fatal = |error: &dyn std::fmt::Display| Error::Fatal(error.to_string());
         let log_store = LogStore::new(parts.wal.clone(), &parts.recovered).map_err(|error| fatal(&error))?;
+        let takeover = parts.identity.files.as_ref().and_then(|files| files.takeover.clone());
+        // Without pre-vote, a member whose peers still run etcd would vote for itself at once.
+        let options = Options { pre_vote: options.pre_vote || takeover.is_some(), ..options };
+        let log_store = log_store.with_takeover(parts.identity.member_id, takeover);
         #[cfg(feature = "simulation")]
         let log_store = log_store.with_observer(parts.observer.clone());
         let batcher = Arc::new(Batcher::new(session));

@@ -173,6 +173,10 @@ impl Node {
         if !self.admits_candidate(from, pre_vote) {
             return Err(Error::LeaderChanged.into());
         }
+        if !pre_vote && let Err(error) = self.log_store.take_over_from_etcd().await {
+            tracing::error!(%error, "rejecting a vote request");
+            return Err(Error::Fatal(error.to_string()).into());
+        }
         let voted = if pre_vote { self.raft.pre_vote(request).await } else { self.raft.vote(request).await };
         Ok(codec::encode_vote_response(&voted.map_err(|error| Error::Fatal(error.to_string()))?))
     }

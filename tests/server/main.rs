@@ -41,6 +41,7 @@ mod embed;
 mod encryption;
 mod etcd_file;
 mod explain;
+mod first_start;
 mod flags;
 mod former_etcd;
 mod gateway;

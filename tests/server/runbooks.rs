@@ -18,6 +18,8 @@ use kelson::{Config, Server};
 use crate::common::Member;
 use crate::stores::{self, KELSON, Scratch, peers, refusal, text};
 
+mod provisional_import;
+
 const GUARD: &str = "ffffffffffffffff-ffffffffffffffff.wal";
 const TWO_STORES: &str = "holds two different stores";
 /// Files above this size are compared by their length and modification time.
@@ -364,6 +366,37 @@ async fn imported_database_is_rejected_as_a_snapshot() {
         {
             assert!(refusal(&[&["snapshot"], command].concat()).contains("kelson snapshot save"), "{command:?}");
         }
+    }
+}
+
+#[tokio::test]
+async fn every_member_has_a_placeholder_database_that_is_no_backup() {
+    const HAS_PLACEHOLDER: &str = "test -f d/member/snap/db; test ! -s d/member/snap/db";
+    for fixture in ["etcd", "release-founded"] {
+        let site = Site::of(fixture);
+        Server::start(site.config()).await.unwrap().shutdown().await;
+        site.sh(HAS_PLACEHOLDER);
+    }
+    let site = Site::new().with_snapshot().await;
+    site.sh(HAS_PLACEHOLDER);
+    site.sh("mv d source");
+    for fill in ["$K snapshot restore s.db", "$K recover source"] {
+        site.sh(&format!("{fill} --data-dir d; {HAS_PLACEHOLDER}; rm -r d"));
+    }
+    site.sh("cp source/member/snap/db copy.db");
+    for command in ["status copy.db", "restore copy.db --skip-hash-check --data-dir r"] {
+        site.sh(&format!("if $K snapshot {command}; then exit 1; fi"));
+    }
+    site.sh("mkdir -p d/member/snap; cp copy.db d/member/snap/db");
+    site.refuses("is not a backup").await;
+}
+
+#[tokio::test]
+async fn an_import_from_the_wrong_level_of_the_directory_is_refused() {
+    let mut site = Site::of("etcd");
+    for data in ["d/member", "d/member/snap", "d/member/wal", "."] {
+        site.data = data;
+        site.refuses("--migrate-from-etcd imported nothing").await;
     }
 }
 

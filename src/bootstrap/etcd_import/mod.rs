@@ -8,8 +8,8 @@
 //! be migrated one by one, in any order. kelson and etcd members cannot replicate to each other,
 //! and any majority holds every acknowledged write.
 //!
-//! The import never writes to etcd's files, so an interrupted import starts over. Once it is
-//! complete, the data directory records the files as imported and renames the database.
+//! The import never writes to etcd's files, so an interrupted import starts over. etcd can start
+//! on them again until the member votes or follows a leader (`storage::data_dir::Takeover`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
@@ -32,6 +32,7 @@ use crate::storage::etcd_snapshot::{Bucket, HashKv, Member, Meta, SnapshotReader
 use crate::storage::etcd_wal::{self, ConfChange, Entry, WalContents};
 use crate::storage::fs::{self, Disk, RealDisk};
 
+pub(crate) mod missing_data;
 mod request;
 
 /// Returns true if the data directory holds an etcd member and no kelson member.
@@ -134,7 +135,7 @@ pub fn migrate(config: &Config) -> Result<(), Error> {
         "hash-of-database" = hash,
         "hash-revision" = revision,
         "compact-revision" = compact_revision,
-        "imported the data of an etcd member; etcd's files are kept, and --migrate-from-etcd has no further effect"
+        "imported the data of an etcd member; starting etcd undoes this until the member votes or follows a leader"
     );
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::storage::data_dir::DataDir;
+use crate::storage::data_dir::{DataDir, Takeover};
 use crate::storage::fs::{self, Disk};
 use crate::storage::write_gate::WriteGate;
 
@@ -24,6 +24,8 @@ pub struct MemberFiles {
     disk: Arc<dyn Disk>,
     root: PathBuf,
     write_gate: Arc<WriteGate>,
+    /// Set if the member has started on a provisional import.
+    pub(in crate::raft) takeover: Option<Arc<Takeover>>,
 }
 
 impl std::fmt::Debug for MemberFiles {
@@ -35,7 +37,12 @@ impl std::fmt::Debug for MemberFiles {
 impl MemberFiles {
     /// Returns a handle to the files in `dir`.
     pub fn new(dir: &DataDir) -> Self {
-        Self { disk: dir.disk().clone(), root: dir.root().to_owned(), write_gate: dir.write_gate().clone() }
+        Self {
+            disk: dir.disk().clone(),
+            root: dir.root().to_owned(),
+            write_gate: dir.write_gate().clone(),
+            takeover: dir.takeover().cloned(),
+        }
     }
 
     /// Reads a file. Returns `None` if it does not exist. Blocks.

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::error::io_error;
-use super::{ETCD_DB, ETCD_SNAP, Error, IDENTITY, IMPORTED, Paths, kind, list, set_marker};
+use super::{ETCD_DB, ETCD_SNAP, Error, IDENTITY, IMPORTED, IMPORTING, Paths, kind, list};
 use crate::storage::etcd_snapshot::{Bucket, SnapshotReader};
 use crate::storage::etcd_wal::{self, Tail};
 use crate::storage::fs::{self, Disk, OpenMode};
@@ -157,11 +157,12 @@ pub(super) fn record_import(disk: &dyn Disk, paths: &Paths) -> Result<(), Error>
 }
 
 /// Renames the imported `member/snap/db` to `<index>.snap.db`, where the index is that of etcd's
-/// newest snapshot, or 0.
+/// newest snapshot, or 0. Every member then gets an empty `db`, because installers take a member
+/// without that file for one without data. No tool restores an empty file.
 ///
 /// etcd still starts once the guard file is removed. Without a snapshot it replays its whole WAL.
 /// With one it recovers from that file, as after a crash while it installed a leader's snapshot,
-/// but only if `db` exists; so an empty file takes that name.
+/// which also needs `db` to exist.
 pub(super) fn freeze(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
     let (snap, db) = (paths.root.join(ETCD_SNAP), paths.root.join(ETCD_DB));
     let inventory = EtcdInventory::find(disk, paths)?;
@@ -195,14 +196,14 @@ pub(super) fn freeze(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
     }
     // If the guard file stopped etcd from starting, etcd has left an empty database, which its
     // tools would restore as an empty cluster.
-    let has_snapshot = |name: &String| name.ends_with(".snap.db") && !name.starts_with("0000000000000000");
-    if !list(disk, &snap)?.iter().any(has_snapshot) {
-        return set_marker(disk, &db, false);
-    }
-    if !disk.open(&db, OpenMode::Read).and_then(|file| file.is_empty()).unwrap_or(false) {
+    if !is_empty_file(disk, &db) {
         fs::replace(disk, &db, &[]).map_err(io_error("write", &db))?;
     }
     Ok(())
+}
+
+pub(super) fn is_empty_file(disk: &dyn Disk, path: &Path) -> bool {
+    disk.open(path, OpenMode::Read).and_then(|file| file.is_empty()).unwrap_or(false)
 }
 
 fn keep_superseded(disk: &dyn Disk, path: &Path) -> Result<(), Error> {
@@ -219,9 +220,11 @@ fn keep_superseded(disk: &dyn Disk, path: &Path) -> Result<(), Error> {
 pub fn frozen_database_note(disk: &dyn Disk, file: &Path) -> Option<String> {
     let file = std::path::absolute(file).ok()?;
     let member = file.parent()?.parent()?;
-    (file.ends_with("snap/db") && disk.exists(&member.join(IDENTITY[0])).ok()?).then(|| {
+    // The database is still etcd's while an import is provisional, and after etcd has undone it.
+    let is_kelson = disk.exists(&member.join(IDENTITY[0])).ok()? && !disk.exists(&member.join(IMPORTING)).ok()?;
+    (file.ends_with("snap/db") && is_kelson).then(|| {
         format!(
-            "{} is a kelson member, which does not write snap/db: take a backup with `kelson snapshot save`, or read \
+            "{} is a kelson member, which keeps no data in snap/db: take a backup with `kelson snapshot save`, or read \
              the stopped member with `kelson export etcd-data-dir`",
             member.display()
         )

@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 
 use super::error::io_error;
 use super::{
-    DataDir, Error, IMPORTING, LOCK, LOST_AND_FOUND, MEMBER, Paths, RESTORING, UNSTARTED, VERSION, ensure_dir,
-    etcd_files, ignore_not_writable, kind, list, locks, pairing, parse_wal_file_name, remove_all, set_marker,
+    DataDir, Error, IMPORTING, LOCK, LOST_AND_FOUND, MEMBER, Paths, RESTORING, UNSTARTED, VERSION, WAL_OF_IMPORT,
+    ensure_dir, etcd_files, ignore_not_writable, kind, list, locks, pairing, parse_wal_file_name, remove_all,
+    set_marker,
 };
 use crate::storage::fs::{self, Disk, Kind};
 
@@ -146,18 +147,22 @@ impl DataDir {
         let (disk, Paths { member, wal, state, .. }) = (&*self.disk, &self.paths);
         remove_where(disk, member, |name| REPLACED_BY_IMPORT.contains(&name))?;
         // Start a new incarnation, so that the earlier member's WAL is rejected if it reappears.
-        for dir in [wal, state, member] {
-            remove_where(disk, dir, pairing::is_label)?;
+        // An undone import keeps its labels, because the next rollback may copy them back in.
+        if kind(disk, &wal.join(WAL_OF_IMPORT))?.is_none() {
+            for dir in [wal, state, member] {
+                remove_where(disk, dir, pairing::is_label)?;
+            }
         }
-        self.prepare()
+        self.prepare()?;
+        set_marker(&*self.disk, &self.paths.wal.join(WAL_OF_IMPORT), true)
     }
 
-    /// Completes an import: records etcd's files as imported, and commits the member.
+    /// Completes an import: records etcd's files as imported, and commits the member. The import
+    /// stays provisional until its [`Takeover`](super::Takeover).
     pub fn finish_import(&mut self) -> Result<(), Error> {
         etcd_files::record_import(&*self.disk, &self.paths)?;
         self.has_unrecorded_etcd = false;
         self.write_layout()?;
-        self.set_marker(IMPORTING, false)?;
         self.is_new = false;
         self.commit()
     }

@@ -103,6 +103,12 @@ impl Lifecycle {
         write(&*self.disk, &self.paths, stage)
     }
 
+    /// Durably replaces the file at `path` in `member/`, creating the directory if necessary.
+    pub fn write_file(&self, path: &Path, bytes: &[u8]) -> Result<(), Error> {
+        let _locks = self.lock()?;
+        fs::replace(&*self.disk, path, bytes).map_err(io_error("write", path))
+    }
+
     /// Moves all of the member's files aside, or finishes an interrupted move, and enters
     /// [`Stage::Joining`]. Deletes nothing. Returns the quarantined data and WAL directories.
     pub fn quarantine(&self) -> Result<[PathBuf; 2], Error> {

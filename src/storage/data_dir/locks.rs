@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::error::io_error;
-use super::{Error, LOCK, Paths, is_same_dir, kind};
+use super::{ETCD_DB, Error, LOCK, Paths, is_same_dir, kind};
 use crate::base::member_scope::check_cancelled;
 use crate::base::tunable::Tunable;
 use crate::storage::fs::{self, Disk, Lock, OpenMode};
@@ -51,6 +51,21 @@ impl Locks {
             }
         }
         Ok(())
+    }
+
+    /// Takes the lock that etcd holds while it runs, if its database exists.
+    pub(super) fn acquire_etcd_database(&mut self, disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
+        let db = paths.root.join(ETCD_DB);
+        if kind(disk, &db)?.is_none() {
+            return Ok(());
+        }
+        // A shared lock excludes etcd too, and lets the offline tools read the file.
+        self.acquire(disk, &db, fs::parent_of(&db), true)
+    }
+
+    /// Releases the lock that was taken on `path`.
+    pub(super) fn release(&mut self, path: &Path) {
+        self.held.retain(|(held, _)| held != path);
     }
 
     /// Creates and locks the `lock` files, and writes the PID to them. Permission and disk-full

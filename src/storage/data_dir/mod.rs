@@ -10,13 +10,15 @@
 //! member/keys              wrapped data keys of an encrypted member; duplicated in keys.copy
 //! member/imported          fingerprint of the etcd files that were imported (`etcd_files`)
 //! member/self-heal         progress of bootstrapping, joining or quarantine (`lifecycle`)
+//! member/first-start       the --initial-* flags, until the member has caught up (`bootstrap`)
 //! member/damaged-N/        a former member that --self-heal has quarantined
 //! member/log/              the WAL, unless --wal-dir names another directory
 //! member/state/            `data/` with the data files and the manifest, and `index/`
 //! member/wal/              a guard file that stops etcd from starting; an imported etcd WAL
-//! member/snap/             an imported etcd database, renamed from `db`
+//! member/snap/             an empty `db`, for installers; an imported etcd database, renamed
 //!
-//! member/importing         marker: an import from etcd is incomplete
+//! member/importing         marker: an import from etcd is incomplete or provisional (`takeover`)
+//! member/log/wal-of-import marker: this WAL belongs to a provisional import
 //! member/restoring         marker: a restore or `kelson migrate` is populating the directory
 //! member/unstarted         marker: a restore is complete and no member has started on it
 //! member/restored          marker: the member has not taken part in its cluster since a restore
@@ -46,6 +48,7 @@ mod locks;
 mod pairing;
 mod quarantine;
 mod survey;
+mod takeover;
 #[cfg(test)]
 mod tests;
 mod volumes;
@@ -70,6 +73,7 @@ pub use self::filling::{TEMP_DIR_PREFIX, abort_restore, begin_restore, is_vacant
 pub use self::leftovers::list_leftovers;
 pub use self::lifecycle::{Lifecycle, Stage};
 pub use self::survey::{Contents, classify, is_restoring};
+pub use self::takeover::Takeover;
 pub use self::volumes::Volumes;
 
 /// Layout version. Version 1 had snapshot files and a checkpoint; see `persist::upgrade`.
@@ -78,6 +82,8 @@ pub const FORMAT: u32 = 2;
 pub const ETCD_DB: &str = "member/snap/db";
 /// The WAL of an etcd member without `--wal-dir`.
 pub const ETCD_WAL: &str = "member/wal";
+/// The record that an import from etcd leaves.
+pub const IMPORT_RECORD: &str = "member/imported";
 /// Present at the root of a new file system. Only root can move or list it.
 pub const LOST_AND_FOUND: &str = "lost+found";
 
@@ -95,6 +101,9 @@ const RESYNCING: &str = "refetching";
 const FORCED_NEW_CLUSTER: &str = "alone";
 const DECLARED_LOST: &str = "volume-lost";
 const IDENTITY: [&str; 2] = ["identity", "identity.copy"];
+/// A marker in the WAL directory, which can outlive `member/`. It is named like a label, so that an
+/// import by an earlier release removes it.
+const WAL_OF_IMPORT: &str = "wal-of-import";
 /// The lock file, in both the data directory and a `--wal-dir`.
 const LOCK: &str = "lock";
 
@@ -143,6 +152,7 @@ pub struct DataDir {
     cipher: Option<Cipher>,
     deferred_keys: DeferredKeys,
     write_gate: Arc<WriteGate>,
+    takeover: Option<Arc<Takeover>>,
     locks: Locks,
 }
 
@@ -176,7 +186,7 @@ impl DataDir {
     }
 
     /// Opens the directory of an etcd member for import, and deletes the output of any interrupted
-    /// import. The import takes effect when [`DataDir::finish_import`] returns.
+    /// or undone import. The import takes effect when [`DataDir::finish_import`] returns.
     pub fn open_for_import(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
         Self::open_for(Purpose::Import, disk, data_dir, wal_dir)
     }
@@ -186,6 +196,11 @@ impl DataDir {
         check_paths(data_dir, wal_dir)?;
         let mut locks = Locks::new(matches!(purpose, Purpose::Read | Purpose::Salvage));
         locks.acquire_existing(&*disk, &paths)?;
+        let is_provisional = purpose == Purpose::Start && kind(&*disk, &paths.member.join(IMPORTING))?.is_some();
+        if is_provisional {
+            // Lock before the survey, so that etcd cannot change its files after the comparison.
+            locks.acquire_etcd_database(&*disk, &paths)?;
+        }
         let mut survey = Survey::scan(&*disk, &paths)?;
         let mut is_new = survey.validate(purpose)?;
         if is_new && !purpose.is_read_only() {
@@ -214,8 +229,12 @@ impl DataDir {
             unlabelled_incarnation: OnceLock::new(),
             deferred_keys,
             write_gate,
+            takeover: None,
             locks,
         };
+        if is_provisional || purpose == Purpose::Import {
+            dir.takeover = Some(Arc::new(Takeover::new(&dir)));
+        }
         match purpose {
             Purpose::Start if is_new => dir.prepare()?,
             Purpose::Restore => dir.prepare_restore()?,
@@ -264,7 +283,10 @@ impl DataDir {
             written => written?,
         }
         self.is_new = false;
-        self.guard_against_etcd();
+        if self.takeover.is_none() {
+            set_marker(&*self.disk, &self.paths.wal.join(WAL_OF_IMPORT), false)?;
+            self.guard_against_etcd();
+        }
         self.write_outer_version();
         Ok(())
     }
@@ -289,7 +311,8 @@ impl DataDir {
     }
 
     /// Prevents etcd from starting here, empty or with stale data, and prevents its old database
-    /// from being mistaken for a backup. Best effort, because the member depends on neither.
+    /// from being mistaken for a backup. Best effort, because the member depends on neither. The
+    /// guard that an import needs comes from [`Takeover::run`].
     fn guard_against_etcd(&self) {
         for dir in self.paths.etcd_wal_dirs() {
             if let Err(error) = etcd_wal::write_guard(&*self.disk, &dir) {
@@ -301,7 +324,7 @@ impl DataDir {
             }
         }
         if let Err(error) = etcd_files::freeze(&*self.disk, &self.paths) {
-            tracing::warn!(%error, "cannot rename member/snap/db; the file is stale and must not be used as a backup");
+            tracing::warn!(%error, "cannot put an empty file at member/snap/db; do not use that file as a backup");
         }
     }
 

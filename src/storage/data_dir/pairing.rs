@@ -52,9 +52,14 @@ impl Labels {
         self.member.iter().chain(&self.pending).chain(&self.state).next().copied()
     }
 
-    /// Returns true if both the WAL directory and the state directory carry the member's label.
-    pub(super) fn is_complete(&self) -> bool {
-        self.incarnation().is_some_and(|id| self.wal == [id] && self.state == [id])
+    /// Returns true if the state directory carries the member's label, and no other.
+    pub(super) fn owns_state(&self) -> bool {
+        self.incarnation().is_some_and(|id| self.state == [id])
+    }
+
+    /// Like [`Labels::owns_state`], for the WAL directory.
+    pub(super) fn owns_wal(&self) -> bool {
+        self.incarnation().is_some_and(|id| self.wal == [id])
     }
 
     /// Checks that everything in `member/` belongs to one incarnation.

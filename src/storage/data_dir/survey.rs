@@ -4,15 +4,16 @@
 //! The classification never depends on a single small file: a member exists as long as any of its
 //! WAL, state, identity or `version` remains.
 
+use std::io;
 use std::path::Path;
 
 use super::error::io_error;
-use super::etcd_files::{Comparison, EtcdInventory};
+use super::etcd_files::{Comparison, EtcdInventory, is_empty_file};
 use super::pairing::{self, Labels};
 use super::{
     ETCD_DB, ETCD_SNAP, ETCD_WAL, Error, FORMAT, IDENTITY, IMPORTING, LOST_AND_FOUND, Paths, RESTORED, RESTORING,
-    RESYNCING, UNSTARTED, VERSION, check_paths, checkpoint_path, identity, is_same_dir, is_segment, kind, list,
-    snapshot_path, wal_path,
+    RESYNCING, UNSTARTED, VERSION, WAL_OF_IMPORT, check_paths, checkpoint_path, identity, is_same_dir, is_segment,
+    kind, list, snapshot_path, wal_path,
 };
 use crate::storage::fs::{self, Disk, Kind, OpenMode};
 
@@ -149,6 +150,8 @@ impl<'a> Survey<'a> {
         let has_data = self.has_state || self.has_wal() && self.has_member() || has_segment(&self.unused_wal);
         if !has_data && !self.etcd.wals.is_empty() {
             return match &self.etcd.guard {
+                // A rollback has replaced `member/`, and left the import's WAL in `--wal-dir`.
+                None if self.wal.iter().any(|name| name == WAL_OF_IMPORT) => Ok(Contents::Etcd),
                 _ if self.has_wal() => Err(self.orphan_wal()),
                 Some(guard) => Err(Error::Superseded { member: member.clone(), guard: guard.clone() }),
                 None => Ok(Contents::Etcd),
@@ -163,6 +166,16 @@ impl<'a> Survey<'a> {
         }
         if self.etcd.has_database() {
             return Err(Error::BareDatabase(root.clone()));
+        }
+        if self.member == ["snap"] && is_empty_file(self.disk, &root.join(ETCD_DB)) {
+            return Err(Error::Io {
+                what: "start on",
+                path: root.join(ETCD_DB),
+                source: io::Error::other(
+                    "the file is empty, like a copy of kelson's placeholder, which is not a backup. Restore a \
+                     snapshot, or remove the file to start without data",
+                ),
+            });
         }
         // The imported database can remain after its WAL and kelson's data have been removed.
         let snap = root.join(ETCD_SNAP);
@@ -181,12 +194,23 @@ impl<'a> Survey<'a> {
         !self.is_importing() && (has_metadata || self.has_state || has_own_wal || is_legacy)
     }
 
-    /// Returns true if the WAL and state are left over from an interrupted import. The marker alone
-    /// is not proof, because an import by an earlier release ignores it. Such an import removes the
-    /// labels, and writes a guard file once it serves.
+    /// Returns true if the WAL and state are left over from an import that was interrupted, or that
+    /// etcd has undone by running again.
+    ///
+    /// The marker alone is not proof, because an earlier release ignores it, and a copy can bring it
+    /// back. An import by that release removes the labels. A member that has served leaves a guard
+    /// file and, in later releases, a history ID.
     fn is_importing(&self) -> bool {
-        let is_untouched = self.labels.is_complete() || !self.has_state && !self.has_wal();
-        self.has(IMPORTING) && is_untouched && self.etcd.guard.is_none()
+        let is_own_state = !self.has_state || self.labels.owns_state() && !self.has("history");
+        let is_own_wal = !self.has_wal() || self.labels.owns_wal();
+        self.has(IMPORTING) && is_own_state && is_own_wal && self.etcd.guard.is_none() && !self.is_import_current()
+    }
+
+    /// Returns true if the import has finished and etcd's files are unchanged since.
+    fn is_import_current(&self) -> bool {
+        // Without `--wal-dir`, the caller may not know where the WAL is.
+        let has_lost_wal = self.paths.has_wal_dir && !self.has_wal();
+        self.has(VERSION) && self.has_state && !has_lost_wal && matches!(self.comparison, Comparison::Imported)
     }
 
     /// Checks the restore markers. The marker next to `member/` is stale if another member has been

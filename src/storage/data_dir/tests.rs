@@ -250,7 +250,8 @@ fn legacy_member() -> SimDisk {
 fn start(disk: &SimDisk) -> Result<DataDir, Error> {
     let mut dir = DataDir::open(Arc::new(disk.clone()), Path::new("/data"), Some(Path::new("/wal")))?;
     assert!(!dir.is_new());
-    dir.commit().map(|()| dir)
+    dir.commit()?;
+    dir.finish_takeover().map(|()| dir)
 }
 
 /// Checks that the member is complete in the current layout, and that etcd's database is kept.
@@ -295,7 +296,8 @@ fn import_completes_or_restarts_after_power_failure() {
         wal.map(drop).map_err(io::Error::other).map_err(io_error("open", dir.wal_dir()))?;
         ensure_dir(disk, &dir.snapshot_dir())?;
         fs::replace(disk, Path::new(SNAPSHOT), b"state").map_err(io_error("write", Path::new(SNAPSHOT)))?;
-        dir.finish_import()
+        dir.finish_import()?;
+        dir.finish_takeover()
     }
     crash_at_every_write(etcd_member, import, |disk| {
         if classify(disk, Path::new("/data"), Some(Path::new("/wal"))).unwrap() == Contents::Etcd {

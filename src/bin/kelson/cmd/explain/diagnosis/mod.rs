@@ -194,12 +194,12 @@ fn check_availability(cluster: &Cluster, findings: &mut Findings) -> bool {
             _ if id == 0 && reason.contains("Connection refused") => findings.problem(
                 reason,
                 "Nothing is listening at this address. Start a member, or pass its client address: kelson explain \
-                 HOST:PORT. A member that has restarted listens only once it has a quorum",
+                 HOST:PORT. A member that has restarted serves only once it has a quorum",
             ),
             _ if id == 0 => findings.problem(
                 format!("{endpoint}: {reason}"),
                 "Check that a member is running at this address. For TLS, prefix the address with https:// and \
-                 pass --cacert, --cert and --key",
+                 pass --cacert, --cert and --key. A member that has restarted closes connections until it has a quorum",
             ),
             _ if reason.starts_with(WRONG_MEMBER) => findings.problem(
                 format!("clients cannot reach {} at its advertised URL: {reason}", entry.name()),
