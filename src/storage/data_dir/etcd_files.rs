@@ -108,10 +108,27 @@ impl EtcdInventory {
                 return Ok(Comparison::Changed(format!("{} {cause}", newest.display())));
             }
         }
-        Ok(match self.database.is_some() && self.database != record.database {
+        Ok(match self.database.is_some() && !self.is_imported_database(disk, paths, &record)? {
             true => Comparison::Changed(format!("{ETCD_DB} was written after kelson's import")),
             false => Comparison::Imported,
         })
+    }
+
+    /// Returns true if `member/snap/db` is the database in `record`.
+    ///
+    /// etcd writes to its database before it stops at the guard file, but applies no entry. Between
+    /// the takeover and [`freeze`], the position therefore identifies the database. After that, a
+    /// different file is a restore, even if it has the same position.
+    fn is_imported_database(&self, disk: &dyn Disk, paths: &Paths, record: &ImportRecord) -> Result<bool, Error> {
+        let (Some(found), Some(recorded)) = (&self.database, &record.database) else { return Ok(false) };
+        if found == recorded {
+            return Ok(true);
+        }
+        if self.guard.is_none() || found.index != recorded.index || found.last_key != recorded.last_key {
+            return Ok(false);
+        }
+        let Some(newest) = self.wals.first() else { return Ok(false) };
+        Ok(kind(disk, &frozen_path(paths, tail(disk, newest)?.snapshot_index))?.is_none())
     }
 }
 
@@ -168,12 +185,13 @@ pub(super) fn freeze(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
     let inventory = EtcdInventory::find(disk, paths)?;
     let mut record = read_record(disk, paths)?;
     if let Some(database) = &inventory.database {
-        let Some(record) = record.as_mut().filter(|record| record.database == inventory.database) else {
+        let Some(record) = record.as_mut() else { return Ok(()) };
+        if !inventory.is_imported_database(disk, paths, record)? {
             return Ok(());
-        };
+        }
         let tail = inventory.wals.first().map(|newest| tail(disk, newest)).transpose()?;
         let index = tail.as_ref().map_or(0, |tail| tail.snapshot_index);
-        let frozen = snap.join(format!("{index:016x}.snap.db"));
+        let frozen = frozen_path(paths, index);
         if database.index < index && kind(disk, &frozen)?.is_some() {
             // etcd stopped before a leader's database had replaced its own.
             keep_superseded(disk, &db)?;
@@ -200,6 +218,10 @@ pub(super) fn freeze(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
         fs::replace(disk, &db, &[]).map_err(io_error("write", &db))?;
     }
     Ok(())
+}
+
+fn frozen_path(paths: &Paths, snapshot_index: u64) -> PathBuf {
+    paths.root.join(ETCD_SNAP).join(format!("{snapshot_index:016x}.snap.db"))
 }
 
 pub(super) fn is_empty_file(disk: &dyn Disk, path: &Path) -> bool {

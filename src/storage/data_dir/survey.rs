@@ -245,12 +245,31 @@ impl<'a> Survey<'a> {
             if self.has(VERSION) && is_missing(ETCD_SNAP)? && is_missing(ETCD_WAL)? {
                 return Err(Error::HalfRemoved(root.clone()));
             }
+            self.check_provisional_import()?;
         }
         match purpose {
             Purpose::Resync | Purpose::Salvage => self.check_wal(purpose),
             _ if self.has(RESYNCING) => Err(Error::Refetching(root.clone())),
             _ => self.check_wal(purpose),
         }
+    }
+
+    /// Rejects a provisional import whose source is gone. Only etcd's WAL can show that etcd has
+    /// not acknowledged writes since the import.
+    fn check_provisional_import(&self) -> Result<(), Error> {
+        let is_provisional = self.has(IMPORTING) && !self.has("history") && self.etcd.guard.is_none();
+        if !is_provisional || !self.etcd.wals.is_empty() {
+            return Ok(());
+        }
+        Err(Error::Io {
+            what: "start on",
+            path: self.paths.root.clone(),
+            source: io::Error::other(
+                "etcd's WAL is gone, so the provisional import may be stale. Check --wal-dir and its mount. To start \
+                 empty, remove member/ and the files in --wal-dir. If etcd has not run since the import, remove \
+                 member/importing to keep the data",
+            ),
+        })
     }
 
     /// Returns true if the state holds more than the single snapshot that a restore writes.

@@ -1,8 +1,11 @@
 //! Tests of the time between an in-place import and the member's first vote, in which etcd may
 //! start again. The fixture `etcd-later` holds the files of `etcd` after such a run.
 
+use std::sync::Arc;
+
 use kelson::Server;
 use kelson::internal::bootstrap::etcd_import;
+use kelson::internal::storage::data_dir::DataDir;
 use kelson::internal::storage::fs::{Disk, RealDisk};
 
 use super::{GUARD, Site, TWO_STORES, files};
@@ -126,4 +129,27 @@ async fn an_import_does_not_start_beside_a_running_etcd() {
     let db = std::fs::File::open(site.path("d/member/snap/db")).unwrap();
     db.lock().unwrap();
     site.refuses("member/snap is in use by another process").await;
+}
+
+#[tokio::test]
+async fn a_rollback_that_stops_at_the_guard_leaves_the_member_usable() {
+    let site = imported(None);
+    DataDir::open(Arc::new(RealDisk), &site.path("d"), None).unwrap().takeover().unwrap().run().unwrap();
+    site.sh("mv d/member/snap/db grown; cp etcd-later/member/snap/db d/member/snap/db");
+    site.refuses(TWO_STORES).await;
+
+    // etcd grows its database before it reads the guard file.
+    site.sh("head -c 4096 /dev/zero >> grown; cp grown d/member/snap/db");
+    site.serves(Some("etcd"), "kelson").await;
+    site.sh("test ! -s d/member/snap/db; cp grown d/member/snap/db");
+    site.refuses(TWO_STORES).await;
+}
+
+#[tokio::test]
+async fn wiping_etcds_files_does_not_revive_an_undone_import() {
+    let site = imported(None);
+    site.sh(&format!("{ETCD_RUNS_AGAIN}; rm d/member/snap/* d/member/wal/*"));
+    site.refuses("the provisional import may be stale").await;
+    site.sh("rm d/member/importing");
+    site.serves(Some("etcd"), "kelson").await;
 }
