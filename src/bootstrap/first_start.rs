@@ -44,20 +44,20 @@ pub fn save(config: &Config) -> Result<(), Error> {
         format: FORMAT,
         joins: config.initial_cluster_state == ClusterState::Existing,
         token: config.initial_cluster_token.clone(),
-        members: config.initial_cluster.iter().map(|(name, urls)| (name.clone(), url_strings(urls))).collect(),
+        members: listed_members(config),
     };
     let text = serde_json::to_vec(&record).expect("strings serialize to JSON");
     Ok(Lifecycle::new(Arc::new(RealDisk), dir, config.wal_dir.as_deref()).write_file(&dir.join(FILE), &text)?)
 }
 
-/// Puts the recorded settings into `config`, and returns true if it did. Flags that name a peer
-/// take precedence, because the recorded members may be gone.
+/// Puts the recorded settings into `config`, and returns true if it did. Flags that name other
+/// peers take precedence, because the recorded members may be gone.
 ///
 /// # Errors
 /// [`Error::Recovery`] if the record is needed and unreadable.
 pub fn resume(config: &mut Config) -> Result<bool, Error> {
     let Some(path) = config.data_dir.as_ref().map(|dir| dir.join(FILE)) else { return Ok(false) };
-    if has_peers(config) || config.force_new_cluster {
+    if config.force_new_cluster || has_peers(config) && !lists_recorded_members(config) {
         return Ok(false);
     }
     let applied = match fs::read(&RealDisk, &path) {
@@ -93,6 +93,21 @@ pub async fn finish(dir: &DataDir, wal: &Wal) -> io::Result<()> {
 
 fn has_peers(config: &Config) -> bool {
     other_peer_urls(config).next().is_some()
+}
+
+fn listed_members(config: &Config) -> BTreeMap<String, Vec<String>> {
+    config.initial_cluster.iter().map(|(name, urls)| (name.clone(), url_strings(urls))).collect()
+}
+
+/// Returns true if the member was created with the `--initial-cluster` that it has now. Installers
+/// change the state to `existing` once there is data, which would leave no member to bootstrap.
+fn lists_recorded_members(config: &Config) -> bool {
+    // A self-healing member bootstraps from its own record of the founders.
+    let Some(dir) = config.data_dir.as_ref().filter(|_| !config.autopilot().self_heal) else { return false };
+    // The flags are the remedy for an unreadable record.
+    let record = fs::read(&RealDisk, &dir.join(FILE)).ok().and_then(|text| serde_json::from_slice(&text).ok());
+    record.is_some_and(|record: Record| record.format == FORMAT && record.members == listed_members(config))
+        && matches!(DataDir::has_member(&RealDisk, dir), Ok(true))
 }
 
 fn apply(text: &[u8], config: &mut Config) -> Result<(), String> {

@@ -86,6 +86,21 @@ async fn an_interrupted_bootstrap_resumes_as_one_cluster() {
 }
 
 #[tokio::test]
+async fn an_interrupted_bootstrap_resumes_with_the_state_existing() {
+    let root = tempfile::tempdir().unwrap();
+    let mut members = ["a", "b"].map(|name| Member::new(root.path(), name));
+    let cluster = initial_cluster(&members);
+    for member in &mut members {
+        interrupt(member, &cluster, "new").await;
+    }
+    for member in &mut members {
+        member.start(&cluster, "existing");
+    }
+    members[0].ready().await;
+    assert_eq!(members[0].client().members().await.unwrap().len(), 2);
+}
+
+#[tokio::test]
 async fn an_interrupted_bootstrap_needs_no_second_discovery() {
     let root = tempfile::tempdir().unwrap();
     let mut service = Member::new(root.path(), "service");
