@@ -68,7 +68,27 @@ impl Config {
         args: impl IntoIterator<Item = OsString>,
         env: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Parsed, Error> {
-        let raw_env: Vec<_> = env.into_iter().collect();
+        let args: Vec<_> = args.into_iter().collect();
+        let env: Vec<_> = env.into_iter().collect();
+        Self::parse_input(args.clone(), &env).or_else(|error| {
+            // etcd 3.7 and kelson 0.2.0 ignore these variables, so they must not prevent a start.
+            let mut current = env.clone();
+            current.retain(|(name, _)| !name.to_string_lossy().starts_with("ETCD_EXPERIMENTAL_"));
+            // A file replaces the variables, and may be a pipe that a second read finds empty.
+            let has_file = args.iter().any(|arg| arg.to_string_lossy().contains(CONFIG_FILE))
+                || env.iter().any(|(name, value)| name == CONFIG_FILE_VARIABLE && !value.is_empty());
+            if current.len() < env.len()
+                && !has_file
+                && let Ok(Parsed::Run { config, mut warnings, given }) = Self::parse_input(args, &current)
+            {
+                warnings.push(format!("ignoring all ETCD_EXPERIMENTAL_ variables: {error}"));
+                return Ok(Parsed::Run { config, warnings, given });
+            }
+            Err(error)
+        })
+    }
+
+    fn parse_input(args: Vec<OsString>, raw_env: &[(OsString, OsString)]) -> Result<Parsed, Error> {
         let env: Vec<_> = raw_env.iter().filter_map(|(name, value)| filter_variable(name, value)).collect();
         let mut builder = ConfigBuilder::default();
         let mut config_file = None;
@@ -109,7 +129,7 @@ impl Config {
             set_from_env(&mut builder, &env)?;
         }
         legacy::apply(&mut builder).map_err(Error::Invalid)?;
-        variables::check(&mut builder, &raw_env, config_file.is_some());
+        variables::check(&mut builder, raw_env, config_file.is_some());
         protections::check_dependents(&mut builder);
         let given = builder.given().clone();
         let origins = builder.origins().clone();

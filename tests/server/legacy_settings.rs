@@ -107,6 +107,19 @@ fn old_variables_yield_to_current_settings() {
 }
 
 #[test]
+fn experimental_variables_never_prevent_a_start() {
+    for variable in [
+        ("ETCD_EXPERIMENTAL_COMPACT_HASH_CHECK_TIME", "0"),
+        ("ETCD_EXPERIMENTAL_ENABLE_LEASE_CHECKPOINT_PERSIST", "true"),
+    ] {
+        let (config, warnings) = load(&[], &[variable, ("ETCD_NAME", "a")]).unwrap();
+        assert_eq!(config.name, "a");
+        assert!(warnings.iter().any(|warning| warning.starts_with("ignoring all")), "{warnings:?}");
+        assert!(load(&["--heartbeat-interval=0"], &[variable]).is_err());
+    }
+}
+
+#[test]
 fn v2_proxy_and_v2_discovery_never_bootstrap_a_cluster() {
     for (name, value) in [("proxy", "on"), ("proxy", "readonly"), ("discovery", "http://127.0.0.1:1/token")] {
         for outcome in load_forms(name, value).into_iter().chain([load_file(&format!("{name}: {value}"))]) {
