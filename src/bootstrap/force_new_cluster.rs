@@ -157,6 +157,11 @@ fn remove_other_members(
         removed,
         "--force-new-cluster: this is now a single-member cluster; remove the flag before the next start"
     );
+    tracing::warn!(
+        revision = store.revision(),
+        "--force-new-cluster: if the old cluster had later revisions, they will be issued again, and resumed watches \
+         will skip writes; restart the clients, or restore a snapshot with --bump-revision and --mark-compacted"
+    );
     match &storage.data_dir {
         Some(data_dir) => Ok(data_dir.set_forced_by(Some(&config.name))?),
         None => Ok(()),

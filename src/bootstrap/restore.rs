@@ -234,7 +234,8 @@ fn restore_into(
     on_progress: &dyn Fn(u64, u64),
 ) -> Result<(DataDir, Restored), Error> {
     let data_dir = dir.root().to_owned();
-    let SnapshotHeader { meta, applied, bump_marker } = SnapshotHeader::read(file, source)?;
+    let SnapshotHeader { mut meta, applied, bump_marker } = SnapshotHeader::read(file, source)?;
+    meta.end_migration();
     // Normalize the metadata by passing it through a store.
     let meta = build_store(meta, &DataFiles::in_memory(), std::iter::empty(), source)?.meta();
     // All members must start at the same log position, whichever tool restored them, so use

@@ -138,6 +138,7 @@ fn write_data_dir(
     let last_index = (applied.index / HardState::EXPORT_INDEX_STEP + 2) * HardState::EXPORT_INDEX_STEP;
     let membership = restore::membership(config, log_id(FIRST_TERM, last_index)).map_err(|error| to_message(&error))?;
     let mut meta = store.meta();
+    meta.end_migration();
     meta.members = members
         .iter()
         .map(|member| pb::Member { id: member.id, name: member.name.clone(), ..Default::default() })

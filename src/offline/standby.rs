@@ -25,7 +25,7 @@ use crate::persist::snapshot::{Snapshots, StateView};
 use crate::proto::{Record, etcdserverpb as pb, mvccpb};
 use crate::raft::{force_new_cluster, log_store};
 use crate::state::auth::Caller;
-use crate::state::{Command, HashKv, ResponseMode, Store};
+use crate::state::{Command, HashKv, Meta, ResponseMode, Store};
 use crate::storage::data_dir::{self, DataDir};
 use crate::storage::fs::{self, Disk, OpenMode, RealDisk, encrypted};
 use crate::storage::wal::Wal;
@@ -123,10 +123,36 @@ impl Standby {
     /// # Errors
     /// Fails if the file is invalid, or on an I/O error.
     pub fn install_snapshot(&mut self, source: u64) -> Result<(), Error> {
+        self.install(source, 0)
+    }
+
+    /// Advances the revision by `count` and marks it compacted. A client that has seen revisions
+    /// which the standby never received then gets an error when it resumes a watch. Blocks.
+    ///
+    /// # Errors
+    /// Fails if no snapshot was installed, or on an I/O error.
+    pub fn bump_revision(&mut self, count: u64) -> Result<(), Error> {
+        self.rewrite(count, |_| ())
+    }
+
+    /// Rewrites the whole state, for a change that no command can make.
+    fn rewrite(&mut self, bump_revision: u64, edit: impl FnOnce(&mut Meta)) -> Result<(), Error> {
+        self.commit()?;
+        let state = self.state.as_ref().ok_or_else(|| recovery_error("there is no snapshot yet"))?;
+        let source = state.source;
+        let mut meta = state.store.meta();
+        edit(&mut meta);
+        let snapshot = StateView { applied_state: state.applied_state.clone(), meta, view: state.store.view() };
+        snapshot.write(&self.snapshot_disk(), &self.snapshot_path()).map_err(recovery_error)?;
+        drop(snapshot);
+        self.install(source, bump_revision)
+    }
+
+    fn install(&mut self, source: u64, bump_revision: u64) -> Result<(), Error> {
         // Stop the WAL thread before its files are deleted.
         self.state = None;
         let path = self.snapshot_path();
-        let from = Source { file: path.clone(), ..Source::default() };
+        let from = Source { file: path.clone(), bump_revision, ..Source::default() };
         let (store, applied) = restore::read_file(&self.config, &from).map_err(recovery_error)?;
         fs::replace(&**self.dir.disk(), &self.dir.root().join(SOURCE_FILE), format!("{source:x}\n").as_bytes())?;
         self.dir.clear()?;
@@ -262,18 +288,14 @@ impl Standby {
         if changed_ttls.is_empty() {
             return Ok(());
         }
-        self.commit()?;
-        let Some(state) = &self.state else { return Ok(()) };
-        let (source, mut meta) = (state.source, state.store.meta());
-        for lease in &mut meta.leases {
-            if let Some(&ttl) = changed_ttls.get(&lease.id) {
-                (lease.ttl, lease.remaining_ttl) = (ttl, 0);
+        self.rewrite(0, |meta| {
+            for lease in &mut meta.leases {
+                if let Some(&ttl) = changed_ttls.get(&lease.id) {
+                    lease.ttl = ttl;
+                    lease.remaining_ttl = 0;
+                }
             }
-        }
-        let snapshot = StateView { applied_state: state.applied_state.clone(), meta, view: state.store.view() };
-        snapshot.write(&self.snapshot_disk(), &self.snapshot_path()).map_err(recovery_error)?;
-        drop(snapshot);
-        self.install_snapshot(source)
+        })
     }
 
     /// Revokes every lease that has no keys and is not in `live_ids`. A lease with keys stays until

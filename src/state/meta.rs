@@ -122,6 +122,12 @@ impl Meta {
         self.downgrade.as_deref().unwrap_or(ETCD_CLUSTER_VERSION)
     }
 
+    /// Removes the restrictions that a migration has put on a cluster, for a new cluster that starts
+    /// with its data.
+    pub fn end_migration(&mut self) {
+        self.alarms.retain(|alarm| super::freeze::owner(alarm).is_none());
+    }
+
     /// Encodes the metadata.
     pub fn encode(&self) -> Bytes {
         self.encode_to_vec().into()

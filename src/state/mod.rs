@@ -9,6 +9,7 @@ pub mod auth;
 pub mod command;
 pub mod error;
 pub mod event;
+pub mod freeze;
 pub mod meta;
 pub mod mvcc;
 pub mod permission;

@@ -502,6 +502,9 @@ async fn fence(program: &Path) {
     assert!(said.await.unwrap().contains("auth disable"));
     let last = writer.await.unwrap();
     assert!(client.all_at(0).await.is_err());
+    // Expiry is a revocation, so not even root may revoke a lease.
+    let refused = refusal(&["ctl", "--endpoints", &source.url, "--user", "root:secret", "lease", "revoke", "1"]);
+    assert!(refused.contains("corrupt cluster"), "{refused}");
     let member = Member::start(KELSON, &new, None).await;
     let there = member.client().await.all_at(0).await.unwrap();
     assert_eq!((there.count, there.header.unwrap().revision), (last, last + 1), "and no users came with it");
@@ -549,6 +552,7 @@ async fn begin_anew(program: &Path) {
 
     let token = ["--initial-cluster-token", "other"];
     let other = Member::start_with(KELSON, &scratch.path("other"), None, None, &token).await;
+    other.client().await.put("/other", b"1", 0).await;
     let member = Member::start(KELSON, &new, None).await;
     let file = scratch.path("s.db");
     let save = ["snapshot", "save", &file, "--endpoints", &member.url];
@@ -563,11 +567,11 @@ async fn begin_anew(program: &Path) {
     drop(Follower::start(&follow(&other.url)));
     let refused = refusal(&[&["migrate"][..], &follow(&source.url), &["--user", "root:secret"]].concat());
     assert!(refused.contains("follows cluster"), "{refused}");
-    let last = other.client().await.see().await;
+    let last = other.client().await.all_at(0).await.unwrap().kvs;
     drop(other);
     text(KELSON, &["migrate", "--data-dir", &site, "--finish", "--without-source"]);
     let member = Member::start(KELSON, &site, None).await;
-    assert_eq!(member.client().await.see().await, last);
+    assert_eq!(member.client().await.all_at(0).await.unwrap().kvs, last);
 }
 
 /// A proxy that mimics etcd 3.4 by rejecting `AuthStatus`, which hides the auth state and auth
@@ -811,7 +815,10 @@ async fn stand_by(program: &Path) {
     assert!(!noted.exists());
     let member = Member::start(KELSON, &new, None).await;
     let there = member.client().await.all_at(0).await.unwrap();
-    assert_eq!((there.header.unwrap().revision, there.kvs.iter().any(|kv| kv.key() == b"/last")), (last, true));
+    assert!(there.kvs.iter().any(|kv| kv.key() == b"/last" && kv.mod_revision() == last));
+    // A client may have seen the lost revisions, so they are never issued again.
+    let refused = member.client().await.all_at(last + 3).await.unwrap_err();
+    assert!(refused.message().contains("compacted"), "{refused}");
 }
 
 /// Copies a directory recursively.

@@ -6,7 +6,7 @@ use kelson::config::{self, Encryption};
 use kelson::internal::base::escape;
 use serde_json::Value;
 
-use crate::args::{Command, CommandError, Flag, Matches, native, option};
+use crate::args::{Command, CommandError, Flag, Matches, native, option, print_stderr};
 
 /// The `--encryption-key-file` flag.
 pub const KEY_FILE: Flag =
@@ -42,6 +42,15 @@ pub fn json_line(document: &Value) -> String {
 pub fn plural(count: impl std::fmt::Display, noun: &str) -> String {
     let count = count.to_string();
     format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
+}
+
+/// Warns that a new cluster, which continues after `revision`, may reuse revisions of the old one.
+/// `remedy` is the alternative to restarting the clients.
+pub fn warn_about_reused_revisions(revision: i64, remedy: &str) {
+    print_stderr(&format!(
+        "warning: if the old cluster goes or went beyond revision {revision}, if only by expiring a lease, the new \
+         one reuses those revisions, and resumed watches skip writes. Restart the clients, or {remedy}."
+    ));
 }
 
 /// Reports an error in the server flags that were passed to `command`.

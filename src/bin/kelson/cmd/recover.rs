@@ -5,7 +5,7 @@ use std::path::Path;
 use kelson::internal::offline::salvage::{SalvageReport, recover};
 
 use crate::args::{Command, CommandError, Flag, Matches, option};
-use crate::common::{KEY_FILE, KMS, plural};
+use crate::common::{KEY_FILE, KMS, plural, warn_about_reused_revisions};
 
 /// The `recover` command.
 pub const COMMAND: Command = Command {
@@ -47,7 +47,11 @@ const FLAGS: &[Flag] = &[
 fn run(matches: &Matches) -> Result<String, CommandError> {
     let config = crate::snapshot::config(matches).map_err(CommandError::Usage)?;
     let dir = matches.single_arg("DIRECTORY").map_err(CommandError::Usage)?;
-    Ok(format_summary(&recover(&config, Path::new(dir), matches.value("from-wal-dir").map(Path::new))?))
+    let report = recover(&config, Path::new(dir), matches.value("from-wal-dir").map(Path::new))?;
+    // Even an intact directory may be that of a lagging member.
+    let remedy = "save a snapshot of the new member and restore it with --bump-revision 1000000000 --mark-compacted";
+    warn_about_reused_revisions(report.revision, remedy);
+    Ok(format_summary(&report))
 }
 
 fn format_summary(recovered: &SalvageReport) -> String {

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use crate::args::{Command, CommandError, Flag, Matches, exit, option, switch};
 use crate::client::session::Progress;
-use crate::common::{KEY_FILE, KMS, plural};
+use crate::common::{KEY_FILE, KMS, plural, warn_about_reused_revisions};
 
 /// The `export` command group.
 pub const GROUP: Command = Command {
@@ -79,6 +79,7 @@ pub fn run(matches: &Matches) -> Result<String, CommandError> {
     let from_wal_dir = matches.value("from-wal-dir").map(Path::new);
     let exported = export(&config, &from, from_wal_dir, on_progress).map_err(CommandError::Failed)?;
     let ExportSummary { data_dir, revision, keys, leases, users } = exported;
+    warn_about_reused_revisions(revision, "copy the later revisions with `kelson migrate --to`");
     let counts = [plural(keys, "key"), plural(leases, "lease"), plural(users, "user")].join(", ");
     let dir = data_dir.display();
     let warning = match from.file.is_dir() && config.initial_cluster.len() > 1 {

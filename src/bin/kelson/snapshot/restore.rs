@@ -13,7 +13,7 @@ use kelson::restore::{self, Restored, Source};
 
 use crate::args::{Command, CommandError, Flag, Matches, exit, option, switch};
 use crate::client::session::Progress;
-use crate::common::{KEY_FILE, KMS, plural};
+use crate::common::{KEY_FILE, KMS, plural, warn_about_reused_revisions};
 use crate::process::memory_tuning;
 
 /// The `restore` command.
@@ -130,7 +130,12 @@ pub fn run(matches: &Matches) -> Result<String, CommandError> {
 fn restore(config: &Config, source: &Source) -> Result<Restored, CommandError> {
     let progress = RefCell::new(Progress::new());
     let on_progress = |bytes, total| progress.borrow_mut().update(bytes, total);
-    restore::restore_with_progress(config, source, &on_progress).map_err(CommandError::failed)
+    let restored = restore::restore_with_progress(config, source, &on_progress).map_err(CommandError::failed)?;
+    drop(progress);
+    if source.bump_revision == 0 {
+        warn_about_reused_revisions(restored.revision, "restore with --bump-revision 1000000000 --mark-compacted");
+    }
+    Ok(restored)
 }
 
 /// Builds the new member's configuration from the flags.

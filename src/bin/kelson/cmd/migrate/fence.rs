@@ -2,8 +2,10 @@
 //! the cutover. The fence enables authentication with root as the only user.
 
 use kelson::internal::state::auth::ROOT;
+use kelson::internal::state::freeze;
 use kelson::proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
+use pb::maintenance_client::MaintenanceClient;
 use tonic::Status;
 
 use crate::client::session::{Session, Source};
@@ -56,6 +58,14 @@ pub async fn enable(
     Ok(true)
 }
 
+/// Freezes the source. Authentication stops its clients, but not the expiry of its leases.
+pub async fn freeze(source: &Source, session: &Session) -> Result<(), AuthError> {
+    let pb::AlarmMember { member_id, alarm } = freeze::alarm(0);
+    let request = pb::AlarmRequest { action: pb::alarm_request::AlarmAction::Activate.into(), member_id, alarm };
+    let response = MaintenanceClient::new(session.channel.clone()).alarm(session.request(request)).await;
+    response.map(drop).map_err(|status| AuthError::Source(source.describe_error(&status)))
+}
+
 /// Checks that `name` is root and that the source has no other user who could pass the fence.
 /// Returns true if the user already exists.
 pub async fn require_sole_user(source: &Source, session: &Session, name: &str) -> Result<bool, AuthError> {
@@ -82,7 +92,7 @@ pub async fn require_sole_user(source: &Source, session: &Session, name: &str) -
 pub fn removal_hint(source: &Source, name: &str) -> String {
     let endpoint = &source.endpoint;
     format!(
-        "The source cluster now accepts only user {name}. To undo this, run: etcdctl --endpoints {endpoint} \
-         --user {name} auth disable\n"
+        "The source cluster is now frozen and accepts only user {name}. To undo this, run: etcdctl --endpoints {endpoint} \
+         --user {name} auth disable && etcdctl --endpoints {endpoint} alarm disarm\n"
     )
 }

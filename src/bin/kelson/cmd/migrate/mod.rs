@@ -177,10 +177,11 @@ fn run(matches: &Matches) -> Result<String, CommandError> {
         (Some(source), true) => Some(source.credentials().ok_or_else(|| CommandError::usage(FENCE_NEEDS_USER))?),
         _ => None,
     };
-    let standby = Standby::open(&config).map_err(|error| error.to_string())?;
+    let mut standby = Standby::open(&config).map_err(|error| error.to_string())?;
     let Some(source) = sources.first() else {
         let lost = describe_lost_writes(&standby);
-        return Ok(finish(standby, &dir, "not compared with the source")? + &lost);
+        standby.bump_revision(1_000_000_000).map_err(|error| error.to_string())?;
+        return Ok(finish(standby, &dir, "bumped, and not compared with the source")? + &lost);
     };
     let runtime = spawn_io_runtime().map_err(|error| format!("cannot start the runtime: {error}"))?;
     if let Some(url) = matches.value("listen-metrics-urls") {
@@ -488,13 +489,15 @@ impl Migration<'_> {
             self.fence = None;
             report(&format!("{} already accepts only user {name}, and so will the new member", self.source.endpoint));
         }
+        if is_fenced {
+            fence::freeze(self.source, session).await?;
+        }
         if lag > 0 {
             return Ok(None);
         }
         self.sync_leases(session, true).await?;
         let Some(hash) = self.compare_hashes(session, LATEST_REVISION).await? else { return Ok(None) };
-        // On a fenced source the only changes are lease expiries, which the new member will repeat.
-        if is_fenced || self.fetch_position(session).await?.revision == self.revision() {
+        if self.fetch_position(session).await?.revision == self.revision() {
             return Ok(Some(hash));
         }
         if should_report {

@@ -245,10 +245,13 @@ impl Replayer<'_> {
         }
     }
 
-    /// Returns true if the source has had no write after `replayed`. On a fenced source the only
-    /// changes are lease expiries, which the target will repeat.
+    /// Returns true if the source has had no write after `replayed`. A fenced source is frozen
+    /// first, so that it stays that way.
     async fn is_quiet(&self, source: &Session, replayed: i64) -> Result<bool, Interruption> {
-        Ok(self.has_fenced || self.source_revision(source).await? == replayed)
+        if self.has_fenced {
+            fence::freeze(self.from, source).await?;
+        }
+        Ok(self.source_revision(source).await? == replayed)
     }
 
     /// Replays `revisions`, each given as its events, concurrently. Returns the number of leading

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use kelson::config::go_parse::{byte_size, go_duration};
 use kelson::internal::base::clock::Clock;
+use kelson::internal::state::freeze;
 use kelson::internal::tls::expiry::Expiry;
+use kelson::proto::etcdserverpb as pb;
 use serde_json::{Value, json};
 
 use super::encryption;
@@ -297,7 +299,13 @@ fn check_repairs(cluster: &Cluster, is_quorum_lost: bool, findings: &mut Finding
 
 fn check_alarms(cluster: &Cluster, reports: &BTreeMap<String, MemberReport>, findings: &mut Findings) {
     for alarm in cluster.alarms() {
+        let member_id = alarm.strip_prefix("CORRUPT on ").and_then(|id| id.parse().ok()).unwrap_or(0);
+        let as_corrupt = pb::AlarmMember { member_id, alarm: pb::AlarmType::Corrupt.into() };
         let advice = match alarm.starts_with("CORRUPT") {
+            true if freeze::owner(&as_corrupt).is_some() => {
+                "A migration has frozen this cluster; its data is intact. Clients belong on the migration's other \
+                 cluster. If that one has taken no writes, go back with: kelson migrate --from URLS --unfreeze"
+            }
             true => {
                 "The member's data differs from its peers'. Stop it, remove it from the cluster, and add it again \
                  with an empty data directory. Then: kelson ctl alarm disarm"
