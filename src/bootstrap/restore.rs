@@ -149,7 +149,13 @@ pub fn restore_with_progress(
     source: &Source,
     on_progress: &dyn Fn(u64, u64),
 ) -> Result<Restored, Error> {
-    restore_on(Arc::new(RealDisk), config, source, on_progress)
+    restore_on(Arc::new(RealDisk), config, source, false, on_progress)
+}
+
+/// Like [`restore_with_progress`], for a cluster that starts in replica mode.
+#[doc(hidden)]
+pub fn restore_replica(config: &Config, source: &Source, on_progress: &dyn Fn(u64, u64)) -> Result<Restored, Error> {
+    restore_on(Arc::new(RealDisk), config, source, true, on_progress)
 }
 
 #[doc(hidden)]
@@ -184,6 +190,7 @@ fn restore_on(
     disk: Arc<dyn Disk>,
     config: &Config,
     source: &Source,
+    is_replica: bool,
     on_progress: &dyn Fn(u64, u64),
 ) -> Result<Restored, Error> {
     use crate::storage::data_dir::Error::{InUse, OrphanWal};
@@ -192,7 +199,7 @@ fn restore_on(
     let was_created = data_dir::begin_restore(&*disk, data_dir)?;
     let opened = DataDir::open_for_restore(disk.clone(), data_dir, config.wal_dir.as_deref()).map_err(Error::from);
     let result = opened.and_then(|dir| {
-        with_verified_file(config, source, |file| restore_into(config, dir, file, source, on_progress))
+        with_verified_file(config, source, |file| restore_into(config, dir, file, source, is_replica, on_progress))
     });
     match result {
         Ok((mut dir, summary)) => {
@@ -217,7 +224,7 @@ pub fn restore_simulated(disk: &Arc<dyn Disk>, config: &Config, file: &SnapshotR
     let data_dir = check_target_on(&**disk, config)?;
     data_dir::begin_restore(&**disk, data_dir)?;
     let dir = DataDir::open_for_restore(disk.clone(), data_dir, config.wal_dir.as_deref())?;
-    let (mut dir, _) = restore_into(config, dir, file, &Source::default(), &|_, _| ())?;
+    let (mut dir, _) = restore_into(config, dir, file, &Source::default(), false, &|_, _| ())?;
     Ok(dir.finish_restore()?)
 }
 
@@ -231,11 +238,13 @@ fn restore_into(
     dir: DataDir,
     file: &SnapshotReader,
     source: &Source,
+    is_replica: bool,
     on_progress: &dyn Fn(u64, u64),
 ) -> Result<(DataDir, Restored), Error> {
     let data_dir = dir.root().to_owned();
     let SnapshotHeader { mut meta, applied, bump_marker } = SnapshotHeader::read(file, source)?;
     meta.end_migration();
+    meta.is_replica = is_replica;
     // Normalize the metadata by passing it through a store.
     let meta = build_store(meta, &DataFiles::in_memory(), std::iter::empty(), source)?.meta();
     // All members must start at the same log position, whichever tool restored them, so use
@@ -351,6 +360,7 @@ impl SnapshotHeader {
             auth: Some(AuthMeta { enabled, revision: auth_revision, logins_since: 0, users, roles }),
             // A pending downgrade also belongs to the old cluster.
             downgrade: None,
+            is_replica: false,
         };
         if file_meta.term.max(file_meta.consistent_index) > INDEX_MAX {
             let reason = format!("entry {} of term {} is out of range", file_meta.consistent_index, file_meta.term);
@@ -537,7 +547,7 @@ mod tests {
             for steps in 0.. {
                 let disk = SimDisk::new();
                 disk.set_faults(Faults { power_off_after: Some(steps), ..Faults::default() });
-                let result = restore_on(Arc::new(disk.clone()), &config, &source, &|_, _| ());
+                let result = restore_on(Arc::new(disk.clone()), &config, &source, false, &|_, _| ());
                 disk.crash(kept_fraction, steps);
                 let exists = disk.exists(&data_dir).unwrap();
                 let opened = DataDir::open(Arc::new(disk.clone()), &data_dir, None);

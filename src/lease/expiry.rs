@@ -26,10 +26,14 @@ impl Lessor {
     pub async fn run(&self, node: &Node, grace: Duration) -> Infallible {
         let mut leadership = node.watch_leadership();
         let mut promoted_term = None;
+        let mut was_replica = false;
         loop {
             let current = *leadership.borrow_and_update();
             let leader_term = current.is_leading.then_some(current.term);
-            if leader_term != promoted_term {
+            // The timers run out on a replica, so they restart before this task acts on them again.
+            let is_replica = node.store().is_replica();
+            if leader_term != promoted_term || is_replica != was_replica {
+                was_replica = is_replica;
                 promoted_term = leader_term;
                 match leader_term {
                     Some(_) => {
@@ -45,6 +49,9 @@ impl Lessor {
                 continue;
             }
             if let Ok(Ok(())) = tokio::time::timeout(self.clock.until_next(TICK), leadership.changed()).await {
+                continue;
+            }
+            if is_replica {
                 continue;
             }
             // Without a quorum, a revocation can stay in flight indefinitely. Stop as soon as

@@ -85,7 +85,8 @@ impl Compactor {
             self.sample(node.store().revision());
             tokio::time::sleep(self.interval()).await;
             let status = node.status();
-            if status.leader != Some(status.member_id) {
+            // A replica follows its source's compactions.
+            if status.leader != Some(status.member_id) || node.store().is_replica() {
                 continue;
             }
             let Some(revision) = self.due_revision(clock.now(), node.store().revision()) else { continue };

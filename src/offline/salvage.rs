@@ -135,7 +135,8 @@ fn read_intact(config: &Config, dir: DataDir, data_dir: &Path) -> Result<(StateV
     let lost = last.map(|last| (first, last));
     let (revision, keys) = (store.revision(), store.view().count(&[0], &[0]));
     // Alarms and members belong to the old cluster.
-    let meta = Meta { alarms: Vec::new(), members: Vec::new(), ..store.meta() };
+    let mut meta = Meta { alarms: Vec::new(), members: Vec::new(), ..store.meta() };
+    meta.end_migration();
     let membership = restore::membership(config, applied).map_err(|error| to_message(&error))?;
     let applied_state = AppliedState { log_id: Some(applied), membership, ..AppliedState::default() };
     let report = SalvageReport {

@@ -48,6 +48,9 @@ impl Store {
         {
             return self.write_metadata(|_| Err(error));
         }
+        if let Err(error) = self.check_replica_mode(caller, command) {
+            return self.write_metadata(|_| Err(error));
+        }
         match command {
             Command::Put(request) => self.write_keys(AlarmCheck { no_space: true }, cost, |write_txn| {
                 write_txn.check_put(request)?;
@@ -80,6 +83,7 @@ impl Store {
                 data.downgrade = info.enabled.then(|| info.target_version.clone());
                 Ok(Response::Downgraded { from, to: data.cluster_version() })
             }),
+            Command::SetReplica(is_replica) => self.set_replica(*is_replica),
             Command::Auth(change) => self.change_auth(change),
             Command::Login(login) => self.log_in(login),
             Command::WithCaller(_) => unreachable!("caller wrappers are never nested"),
@@ -114,6 +118,7 @@ impl Store {
             },
             Command::Txn(request) => txn::estimate_cost(self.data.read().reader(), request),
             Command::LeaseRevoke(request) => self.leases.read().key_count(request.id) as u64,
+            Command::SetReplica(_) => self.lease_count() as u64,
             Command::Put(_)
             | Command::Compact(_)
             | Command::LeaseGrant(_)

@@ -12,7 +12,7 @@
 //! payload := auth_revision:u64le  name_bytes:u32le  name  kind:u8  payload
 //! ```
 //!
-//! An empty name denotes the cluster itself.
+//! An empty name denotes the cluster itself or, with auth revision 1, the replicator.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
@@ -32,7 +32,7 @@ pub const FORMAT: u8 = 1;
 pub const FIRST_ENTRY_FORMAT: u32 = 1;
 /// The newest entry format that this build supports. When you add a command or change its
 /// behaviour, increment this and assign the new value to that command.
-pub const ENTRY_FORMAT: u32 = 2;
+pub const ENTRY_FORMAT: u32 = 3;
 /// The deepest transaction nesting in the first format, counting the outermost. prost's generated
 /// decoder accepts no more.
 const FIRST_FORMAT_DEPTH_MAX: usize = 50;
@@ -66,9 +66,13 @@ pub enum Command {
     WithCaller(Box<(Caller, Command)>) = WITH_CALLER,
     /// Enables or cancels a downgrade of the cluster version.
     Downgrade(pb::DowngradeInfo) = 12,
+    /// Starts or ends replica mode; see [`super::replica`]. The payload is a `BoolValue`.
+    SetReplica(bool) = 13,
 }
 
 const WITH_CALLER: u8 = 11;
+/// The auth revision that tells [`Caller::Replicator`] from [`Caller::Cluster`].
+const REPLICATOR_REVISION: u64 = 1;
 /// The size of the auth revision and name length that precede the caller's name.
 const CALLER_HEADER_BYTES: usize = 8 + 4;
 
@@ -130,6 +134,7 @@ impl Command {
             Self::Auth(change) => (9, change.encoded_len()),
             Self::Login(m) => (10, m.encoded_len()),
             Self::Downgrade(m) => (12, m.encoded_len()),
+            Self::SetReplica(m) => (13, m.encoded_len()),
             Self::WithCaller(command) => {
                 let (caller, command) = &**command;
                 (WITH_CALLER, CALLER_HEADER_BYTES + caller.name().len() + 1 + command.kind_and_len().1)
@@ -150,9 +155,10 @@ impl Command {
             Self::Auth(change) => change.encode(out),
             Self::Login(m) => m.encode_raw(out),
             Self::Downgrade(m) => m.encode_raw(out),
+            Self::SetReplica(m) => m.encode_raw(out),
             Self::WithCaller(command) => {
                 let (caller, command) = &**command;
-                out.put_u64_le(caller.revision());
+                out.put_u64_le(if *caller == Caller::Replicator { REPLICATOR_REVISION } else { caller.revision() });
                 out.put_u32_le(u32::try_from(caller.name().len()).expect("the name is bounded by the request size"));
                 out.put_slice(caller.name().as_bytes());
                 out.put_u8(command.kind_and_len().0);
@@ -176,9 +182,11 @@ impl Command {
             Self::WithCaller(command) => command.1.entry_format(),
             Self::Txn(txn) if nesting_depth(txn) > FIRST_FORMAT_DEPTH_MAX => 2,
             Self::Downgrade(info) if info.enabled => 2,
-            // A downgrade can only be cancelled if all members could decode the entry that enabled
-            // it.
+            Self::SetReplica(true) => 3,
+            // A downgrade or replica mode can only be ended if all members could decode the entry
+            // that started it. The same holds for the replicator's commands.
             Self::Downgrade(_)
+            | Self::SetReplica(false)
             | Self::Put(_)
             | Self::DeleteRange(_)
             | Self::Txn(_)
@@ -242,6 +250,7 @@ impl Command {
             10 => Self::Login(Login::decode(payload)?),
             WITH_CALLER => Self::decode_with_caller(payload)?,
             12 => Self::Downgrade(pb::DowngradeInfo::decode(payload)?),
+            13 => Self::SetReplica(bool::decode(payload)?),
             kind => return Err(DecodeError::Kind(kind)),
         })
     }
@@ -259,7 +268,8 @@ impl Command {
         match payload.get_u8() {
             WITH_CALLER => Err(DecodeError::Kind(WITH_CALLER)),
             kind => {
-                let caller = Caller::user(name.into(), revision).unwrap_or(Caller::Cluster);
+                let nameless = if revision == REPLICATOR_REVISION { Caller::Replicator } else { Caller::Cluster };
+                let caller = Caller::user(name.into(), revision).unwrap_or(nameless);
                 Ok(Self::WithCaller(Box::new((caller, Self::decode(kind, payload)?))))
             }
         }
@@ -302,6 +312,8 @@ pub enum Response {
     Auth,
     /// Response to [`Command::Login`].
     LoggedIn,
+    /// Response to [`Command::SetReplica`].
+    ReplicaSet,
     /// Response to [`Command::Downgrade`].
     Downgraded {
         /// The previous cluster version.
@@ -346,7 +358,8 @@ pub enum LeaseChange {
         /// The lease ID.
         id: i64,
     },
-    /// The whole state was replaced, including the lease table. No command produces this variant.
+    /// Every lease starts again with its full TTL, because the whole state was replaced or replica
+    /// mode has ended.
     Replaced {
         /// The ID and TTL in seconds of every lease, as returned by [`super::Store::leases`].
         leases: Vec<(i64, i64)>,

@@ -26,6 +26,12 @@ pub enum Error {
     /// The CORRUPT alarm is raised and the command would change something.
     #[error("corrupt cluster")]
     Corrupt,
+    /// The cluster is in replica mode, and the command is not the replicator's.
+    #[error("this cluster is a read-only replica until its migration ends")]
+    Replica,
+    /// The command is the replicator's, and the cluster is not in replica mode.
+    #[error("this cluster is not a replica")]
+    NotReplica,
     /// A transaction's ranges return more keys in total than a member buffers for one response.
     #[error("the ranges in this transaction return too many keys in total; request fewer keys")]
     ResponseTooLarge,

@@ -12,6 +12,9 @@ pub const FORMAT: u32 = 1;
 /// The format version of metadata with users or roles. A build without auth support must reject it,
 /// because it would admit every client.
 pub const FORMAT_WITH_AUTH: u32 = 2;
+/// The format version of a replica's metadata. A build without replica mode must reject it, because
+/// it would apply commands that the other members reject.
+pub const FORMAT_OF_REPLICA: u32 = 3;
 
 /// The highest revision that can be restored. A million writes per second take 146,000 years to
 /// reach it, and as long again to overflow.
@@ -45,6 +48,9 @@ pub struct Meta {
     /// The downgrade target version, such as `3.6.0`. Earlier builds ignore this field.
     #[prost(string, optional, tag = "8")]
     pub downgrade: Option<String>,
+    /// True in replica mode.
+    #[prost(bool, tag = "9")]
+    pub is_replica: bool,
 }
 
 /// The persisted auth state.
@@ -96,7 +102,7 @@ pub struct LeaseMeta {
 #[derive(Debug, thiserror::Error)]
 pub enum MetaError {
     /// Written by a version with another format.
-    #[error("unsupported state metadata format {0} (this version supports {FORMAT} and {FORMAT_WITH_AUTH})")]
+    #[error("unsupported state metadata format {0} (this version supports {FORMAT} to {FORMAT_OF_REPLICA})")]
     Format(u32),
     /// A revision is negative or above [`REVISION_MAX`], or the compacted revision exceeds the
     /// current one.
@@ -126,6 +132,17 @@ impl Meta {
     /// with its data.
     pub fn end_migration(&mut self) {
         self.alarms.retain(|alarm| super::freeze::owner(alarm).is_none());
+        self.is_replica = false;
+        self.format = self.oldest_format();
+    }
+
+    /// Returns the oldest format version that can hold this metadata.
+    pub fn oldest_format(&self) -> u32 {
+        match self {
+            Self { is_replica: true, .. } => FORMAT_OF_REPLICA,
+            Self { auth: Some(_), .. } => FORMAT_WITH_AUTH,
+            Self { .. } => FORMAT,
+        }
     }
 
     /// Encodes the metadata.
@@ -139,7 +156,7 @@ impl Meta {
     /// Fails if the bytes are malformed, the format is unsupported or the revisions are invalid.
     pub fn decode(bytes: &[u8]) -> Result<Self, MetaError> {
         let meta = <Self as Message>::decode(bytes)?;
-        if !(FORMAT..=FORMAT_WITH_AUTH).contains(&meta.format) {
+        if !(FORMAT..=FORMAT_OF_REPLICA).contains(&meta.format) {
             return Err(MetaError::Format(meta.format));
         }
         let Self { revision, compact_revision, .. } = meta;

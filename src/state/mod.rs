@@ -13,6 +13,7 @@ pub mod freeze;
 pub mod meta;
 pub mod mvcc;
 pub mod permission;
+pub mod replica;
 pub mod store;
 
 mod alarm;

@@ -36,6 +36,7 @@ pub fn check(auth: &Auth, caller: Option<&Caller>, command: &Command, leases: &R
         | Command::Publish(_)
         | Command::Login(_)
         | Command::Downgrade(_)
+        | Command::SetReplica(_)
         | Command::WithCaller(_) => Ok(()),
     }
 }

@@ -75,6 +75,7 @@ pub fn every_kind() -> Vec<Command> {
         Command::Alarm(alarm(pb::alarm_request::AlarmAction::Activate as i32)),
         Command::Alarm(alarm(pb::alarm_request::AlarmAction::Deactivate as i32)),
         Command::Publish(member),
+        Command::SetReplica(false),
         Command::Downgrade(pb::DowngradeInfo { enabled: true, target_version: "3.6.0".into() }),
         Command::LeaseRevoke(pb::LeaseRevokeRequest { id: 7 }),
         Command::Put(put("c", "4", 0)),

@@ -58,6 +58,7 @@ pub fn meta() -> Meta {
         members: vec![member(1), member(2)],
         auth: Some(auth()),
         downgrade: Some("3.6.0".into()),
+        is_replica: true,
     }
 }
 

@@ -82,7 +82,8 @@ impl Lease {
         if request.id == 0 {
             request.id = random_id();
         }
-        let ApplyResult { revision, response } = self.node.propose(Command::LeaseGrant(request)).await?;
+        let ApplyResult { revision, response } =
+            self.access.propose_keyless(credentials, Command::LeaseGrant(request)).await?;
         let StateResponse::LeaseGrant(mut response) = response? else {
             unreachable!("LeaseGrant yields a LeaseGrantResponse")
         };

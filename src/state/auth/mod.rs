@@ -80,6 +80,9 @@ pub enum Error {
 pub enum Caller {
     /// The cluster itself, for example when a lease expires. It has all permissions.
     Cluster,
+    /// `kelson migrate`, which the proposer has authorized as root. Only it may change a replica,
+    /// and it may change nothing else.
+    Replicator,
     /// An authenticated client.
     User {
         /// The user name.
@@ -98,7 +101,7 @@ impl Caller {
     /// Returns the user name. The cluster's name is empty, which no user's can be.
     pub fn name(&self) -> &str {
         match self {
-            Self::Cluster => "",
+            Self::Cluster | Self::Replicator => "",
             Self::User { name, .. } => name,
         }
     }
@@ -106,7 +109,7 @@ impl Caller {
     /// Returns the auth revision at which the caller was authenticated, or 0 for the cluster.
     pub fn revision(&self) -> u64 {
         match self {
-            Self::Cluster => 0,
+            Self::Cluster | Self::Replicator => 0,
             Self::User { revision, .. } => *revision,
         }
     }
@@ -351,7 +354,7 @@ impl Auth {
         }
         match caller {
             None => Err(Error::UserEmpty),
-            Some(Caller::Cluster) => Ok(None),
+            Some(Caller::Cluster | Caller::Replicator) => Ok(None),
             Some(Caller::User { revision, .. }) if *revision < self.revision => Err(Error::OldRevision),
             Some(Caller::User { name, .. }) => self.user(name).map(Some).ok_or(Error::Denied),
         }
@@ -365,7 +368,7 @@ impl Auth {
         match caller {
             _ if !self.is_enabled => Ok(()),
             None => Err(Error::UserEmpty),
-            Some(Caller::Cluster) => Ok(()),
+            Some(Caller::Cluster | Caller::Replicator) => Ok(()),
             Some(Caller::User { name, .. }) => match self.user(name) {
                 None => Err(Error::UserNotFound),
                 Some(user) if user.is_root => Ok(()),

@@ -37,7 +37,7 @@ use crate::state::auth::{Auth, AuthStore, Caller};
 use crate::state::command::Command;
 use crate::state::error::Error;
 use crate::state::lease::{LeaseInfo, Leases};
-use crate::state::meta::{FORMAT, FORMAT_WITH_AUTH, Meta};
+use crate::state::meta::{FORMAT, Meta};
 use crate::state::mvcc::records::Records;
 use crate::state::permission;
 
@@ -93,6 +93,8 @@ pub(crate) struct StoreData {
     pub members: BTreeMap<u64, pb::Member>,
     /// The downgrade target version, if a downgrade is enabled.
     pub downgrade: Option<String>,
+    /// True in replica mode.
+    pub is_replica: bool,
     /// The number of calls to [`Store::replace`].
     pub generation: u64,
 }
@@ -117,6 +119,7 @@ impl Store {
             alarms: Alarms::default(),
             members: BTreeMap::new(),
             downgrade: None,
+            is_replica: false,
             generation: 0,
         };
         Self::from_parts(Leases::default(), data, Auth::default())
@@ -358,8 +361,8 @@ impl Store {
         let _writer = self.writer.lock();
         let (leases, auth) = (self.leases.read().meta(), self.auth.load().meta());
         let data = self.data.read();
-        Meta {
-            format: if auth.is_some() { FORMAT_WITH_AUTH } else { FORMAT },
+        let meta = Meta {
+            format: FORMAT,
             revision: data.revision,
             compact_revision: data.compact_revision,
             leases,
@@ -367,7 +370,9 @@ impl Store {
             members: data.members.values().cloned().collect(),
             auth,
             downgrade: data.downgrade.clone(),
-        }
+            is_replica: data.is_replica,
+        };
+        Meta { format: meta.oldest_format(), ..meta }
     }
 }
 

@@ -51,6 +51,7 @@ impl Store {
         data.alarms = Alarms::new(&meta.alarms);
         data.members = meta.members.into_iter().map(|member| (member.id, member)).collect();
         data.downgrade = meta.downgrade;
+        data.is_replica = meta.is_replica;
         Ok((Self::from_parts(leases, data, Auth::new(meta.auth)), blocks_read))
     }
 

@@ -37,10 +37,14 @@ pub use verified::ValidUntil;
 const TOKEN: HeaderName = HeaderName::from_static("token");
 const AUTHORIZATION: HeaderName = http::header::AUTHORIZATION;
 /// Marks a request from etcd's gateway, whose certificate does not identify the original client.
-const GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
+pub const GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
+/// Marks a request from `kelson migrate`. A write is then the replicator's, an Alarm request without
+/// a type starts or ends replica mode, and a Status response reports the mode in this header.
+pub const REPLICA: &str = "kelson-replica";
+const REPLICA_HEADER: HeaderName = HeaderName::from_static(REPLICA);
 
 /// All headers that affect a client's identity.
-pub const CREDENTIAL_HEADERS: [HeaderName; 3] = [TOKEN, AUTHORIZATION, GATEWAY];
+pub const CREDENTIAL_HEADERS: [HeaderName; 4] = [TOKEN, AUTHORIZATION, GATEWAY, REPLICA_HEADER];
 
 /// Maximum attempts of a proposal that races with changes to users or roles.
 const PROPOSE_ATTEMPTS: usize = 5;
@@ -53,6 +57,8 @@ pub struct Credentials {
     common_name: Option<Arc<str>>,
     /// Set by [`Authenticator::verify_once`].
     verified: Option<Arc<(VerifiedLogin, ValidUntil)>>,
+    /// True if the request has the [`REPLICA`] header.
+    is_replicator: bool,
 }
 
 impl Credentials {
@@ -63,12 +69,18 @@ impl Credentials {
             token: headers.get(TOKEN).or_else(|| headers.get(AUTHORIZATION)).cloned(),
             common_name: certificate.map(|identity| identity.common_name.clone()),
             verified: None,
+            is_replicator: headers.contains_key(REPLICA_HEADER),
         }
     }
 
     /// Extracts the credentials of a tonic request.
     pub fn from<T>(request: &tonic::Request<T>) -> Self {
         Self::from_headers(request.metadata().as_ref(), request.extensions())
+    }
+
+    /// Returns true if the client claims to be `kelson migrate`.
+    pub fn is_replicator(&self) -> bool {
+        self.is_replicator
     }
 
     fn token(&self) -> Option<Result<&str, Error>> {
@@ -121,7 +133,10 @@ impl Authenticator {
     /// Extracts credentials only if authentication is enabled, which saves header lookups on hot
     /// paths.
     pub fn credentials_if_enabled(&self, headers: &HeaderMap, extensions: &Extensions) -> Credentials {
-        if self.is_enabled() { Credentials::from_headers(headers, extensions) } else { Credentials::default() }
+        match self.is_enabled() {
+            true => Credentials::from_headers(headers, extensions),
+            false => Credentials { is_replicator: headers.contains_key(REPLICA_HEADER), ..Credentials::default() },
+        }
     }
 
     /// Issues a token to a user whose password was verified at auth revision `revision`. Returns
@@ -292,10 +307,33 @@ impl Authenticator {
     /// # Errors
     /// Fails if the token is invalid, permission is denied or the proposal fails.
     pub async fn propose(&self, credentials: &Credentials, command: Command) -> Result<ApplyResult, Error> {
+        if credentials.is_replicator {
+            return Box::pin(self.propose_replicated(credentials, command)).await;
+        }
         if !self.is_enabled() {
             return Ok(self.node.propose(command).await?);
         }
         Box::pin(self.propose_authorized(credentials, command)).await
+    }
+
+    /// Proposes a client's command that depends on no key, and that the caller has authorized.
+    ///
+    /// # Errors
+    /// Fails if the proposal fails.
+    pub async fn propose_keyless(&self, credentials: &Credentials, command: Command) -> Result<ApplyResult, Error> {
+        match credentials.is_replicator {
+            true => Box::pin(self.propose_replicated(credentials, command)).await,
+            false => Ok(self.node.propose(command).await?),
+        }
+    }
+
+    async fn propose_replicated(&self, credentials: &Credentials, command: Command) -> Result<ApplyResult, Error> {
+        self.require_root(credentials).await?;
+        // Only a replica is known to have no member that would take the caller for the cluster.
+        if !self.node.store().is_replica() {
+            return Err(state::Error::NotReplica.into());
+        }
+        Ok(self.node.propose(Command::WithCaller(Box::new((Caller::Replicator, command)))).await?)
     }
 
     /// Proposes a command with the cluster's own authority. Used to undo the work of a client that

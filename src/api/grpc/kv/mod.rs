@@ -227,7 +227,11 @@ impl Kv {
             mvcc.txn.inc_by(u64::from(response.responses.len() > 1));
             (revision, response)
         } else {
-            validate::size(&request, &self.limits)?;
+            // A replicated put of the largest size has grown by its conditions. The limit on gRPC
+            // messages still applies.
+            if !credentials.is_replicator() {
+                validate::size(&request, &self.limits)?;
+            }
             // Compute the limit first, because the transaction may delete the keys that it reads.
             let records_max = records_max(self.node.store());
             let ApplyResult { revision, response } = self.access.propose(credentials, Command::Txn(request)).await?;
@@ -265,7 +269,8 @@ impl Kv {
         request: pb::CompactionRequest,
     ) -> Result<pb::CompactionResponse, Error> {
         self.access.require_root(credentials).await?;
-        let ApplyResult { revision, response } = self.node.propose(Command::Compact(request)).await?;
+        let ApplyResult { revision, response } =
+            self.access.propose_keyless(credentials, Command::Compact(request)).await?;
         response?;
         // A client's next watch may go to any member, and expects the revision to be gone there.
         self.node.await_peers_applied().await;

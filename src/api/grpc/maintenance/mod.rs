@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use prometheus::Histogram;
 use tokio_stream::Stream;
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
-use super::authn::{Authenticator, Credentials};
+use super::authn::{Authenticator, Credentials, REPLICA};
 use super::service_impl::service_impl;
 use super::{Error, Limits, header};
 use crate::base::blocking::Pool;
@@ -78,6 +79,17 @@ impl Maintenance {
         let ApplyResult { revision, response } = self.node.propose(Command::Alarm(request)).await?;
         let StateResponse::Alarm(alarms) = response? else { unreachable!("Alarm yields a list of alarms") };
         Ok(pb::AlarmResponse { header: header::at(&self.node, revision), alarms })
+    }
+
+    /// Starts or ends replica mode.
+    async fn set_replica(&self, is_replica: bool) -> Result<pb::AlarmResponse, Error> {
+        // The end is not checked against the members' entry formats, so only a replica proposes it.
+        self.node.read_barrier().await?;
+        if self.node.store().is_replica() != is_replica {
+            self.node.propose(Command::SetReplica(is_replica)).await?.response?;
+            tracing::info!(is_replica, "a migration has changed the cluster's replica mode");
+        }
+        Ok(pb::AlarmResponse { header: header::current(&self.node), alarms: Vec::new() })
     }
 
     /// Returns this member's status, without contacting its peers.
@@ -309,13 +321,23 @@ service_impl!(
                 self.access.require_user(&credentials).await?;
             } else {
                 self.access.require_root(&credentials).await?;
+                if credentials.is_replicator() && request.alarm == pb::AlarmType::None as i32 {
+                    let is_replica = request.action() == pb::alarm_request::AlarmAction::Activate;
+                    return Ok(Response::new(self.set_replica(is_replica).await?));
+                }
             }
             Ok(Response::new(Self::alarm(self, request).await?))
         }
 
         async fn status(&self, request: Request<pb::StatusRequest>) -> Result<Response<pb::StatusResponse>, Status> {
-            self.access.require_user(&Credentials::from(&request)).await?;
-            Ok(Response::new(Self::status(self)))
+            let credentials = Credentials::from(&request);
+            self.access.require_user(&credentials).await?;
+            let mut response = Response::new(Self::status(self));
+            if credentials.is_replicator() {
+                let mode = if self.node.store().is_replica() { "true" } else { "false" };
+                response.metadata_mut().insert(REPLICA, MetadataValue::from_static(mode));
+            }
+            Ok(response)
         }
 
         async fn defragment(

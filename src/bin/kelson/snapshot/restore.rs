@@ -83,6 +83,11 @@ pub const FLAGS: &[Flag] = &[
         "Mark all revisions as compacted, so that old watches are canceled and clients relist. Requires \
              --bump-revision.",
     ),
+    switch(
+        "replica",
+        "Start as the target of kelson migrate --to: reject other writes, and let no lease expire. Give it for every \
+         member.",
+    ),
     KEY_FILE,
     KMS,
     option("initial-memory-map-size", "BYTES", "Accepted for etcdutl compatibility; has no effect."),
@@ -108,8 +113,12 @@ pub fn run(matches: &Matches) -> Result<String, CommandError> {
     memory_tuning::tune_for_throughput();
     let mut source = parse_source(matches).map_err(CommandError::Usage)?;
     let config = config(matches).map_err(CommandError::Usage)?;
+    let is_replica = matches.try_is_on("replica").map_err(CommandError::Usage)?;
+    if is_replica && source.bump_revision > 0 {
+        return Err(CommandError::Usage(format!("--replica and --{BUMP} are mutually exclusive")));
+    }
     let Some(from) = matches.value("from") else {
-        return Ok(format_summary(&restore(&config, &source)?));
+        return Ok(format_summary(&restore(&config, &source, is_replica)?));
     };
     restore::check(&config).map_err(CommandError::failed)?;
     // Stage the snapshot on the new directory's file system, which needs that much free space
@@ -123,16 +132,17 @@ pub fn run(matches: &Matches) -> Result<String, CommandError> {
     source.file = temp_dir.path().join("snapshot.db");
     let restore_point = backup::write_snapshot(from, matches.value("at"), &config.encryption, &source.file)
         .map_err(CommandError::Failed)?;
-    let restored = restore(&config, &source)?;
+    let restored = restore(&config, &source, is_replica)?;
     Ok(format!("Found {restore_point}\n{}", format_summary(&restored)))
 }
 
-fn restore(config: &Config, source: &Source) -> Result<Restored, CommandError> {
+fn restore(config: &Config, source: &Source, is_replica: bool) -> Result<Restored, CommandError> {
     let progress = RefCell::new(Progress::new());
     let on_progress = |bytes, total| progress.borrow_mut().update(bytes, total);
-    let restored = restore::restore_with_progress(config, source, &on_progress).map_err(CommandError::failed)?;
+    let restore = if is_replica { restore::restore_replica } else { restore::restore_with_progress };
+    let restored = restore(config, source, &on_progress).map_err(CommandError::failed)?;
     drop(progress);
-    if source.bump_revision == 0 {
+    if source.bump_revision == 0 && !is_replica {
         warn_about_reused_revisions(restored.revision, "restore with --bump-revision 1000000000 --mark-compacted");
     }
     Ok(restored)
