@@ -13,10 +13,15 @@ use tonic::server::Grpc;
 use tonic_prost::ProstCodec;
 
 /// The path of the method.
-pub const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";
+const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";
 const REQUEST_BYTES_MAX: usize = 4 << 10;
 /// A gRPC frame: uncompressed, length 0.
 const EMPTY_MESSAGE: &[u8] = &[0; 5];
+
+/// Returns true for a MemberList request that does not ask for the real members.
+pub fn applies_to(request: &Request<Incoming>) -> bool {
+    request.uri().path() == MEMBER_LIST && !request.headers().contains_key(crate::client::dial::REAL_MEMBERS)
+}
 
 /// The proxy's entry in the member list.
 pub struct Advertisement {

@@ -29,6 +29,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// grpc-go's lower limit. Members disconnect clients that ping too often.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
+/// All clients share the connection, and each stream that its client does not read keeps 2 MiB of
+/// this window. With hyper's default, three of them would stop every other call.
+const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 
 const UNRESPONSIVE_MESSAGE: &str = "the member behind the proxy stopped responding";
 
@@ -70,7 +73,8 @@ struct Connection {
 
 impl Connection {
     fn new(remote: &Remote, keepalive: Keepalive) -> Self {
-        let mut endpoint = endpoint().connect_timeout(CONNECT_TIMEOUT);
+        let mut endpoint =
+            endpoint().connect_timeout(CONNECT_TIMEOUT).initial_connection_window_size(CONNECTION_WINDOW_BYTES);
         if let Some(time) = keepalive.time {
             endpoint = endpoint
                 .http2_keep_alive_interval(time.max(PING_INTERVAL_MIN))

@@ -4,43 +4,36 @@
 //! Unlike etcd's proxy, it does not coalesce watches or cache responses. Flags that request such
 //! features are rejected.
 
-mod advertise;
+pub mod advertise;
+pub mod listener;
 mod member;
 mod namespace;
-mod upstream;
+pub mod upstream;
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bytes::Bytes;
-use http::{HeaderValue, Request, Response, StatusCode, header};
+use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
-use hyper_util::rt::{TokioExecutor, TokioIo};
-use hyper_util::server::conn::auto;
 use kelson::Config;
 use kelson::config::go_parse::parse_duration;
-use kelson::config::{Discovery, Log, LogLevel, TlsConfig, TlsVersion, Url, tls};
+use kelson::config::{Discovery, Log, LogLevel, Url};
 use kelson::internal::api::http::key_names;
 use kelson::internal::base::clock::Clock;
 use kelson::internal::base::task;
 use kelson::internal::maintenance::certificate_expiry::ExpiryMonitor;
 use kelson::internal::metrics::{Metrics, Prefixes};
-use kelson::internal::net::socket::skip_aborted;
-use kelson::internal::raft::transport::Io;
-use kelson::internal::tls::{HandshakeInfo, Inventory, Transports, leaf_common_name};
-use kelson::proto::etcdserverpb as pb;
-use pb::kv_client::KvClient;
-use tokio::net::{TcpListener, TcpStream};
+use kelson::internal::tls::{Inventory, Transports, leaf_common_name};
+use tonic::Status;
 use tonic::body::Body;
-use tonic::{Code, Status};
 
 use crate::args::{Command, Flag, Matches, option, switch};
 use crate::client::session::root_cause;
 use crate::process::{notify, startup};
 use advertise::Advertisement;
+use listener::{health_response, is_grpc, text_response};
 use member::Keepalive;
 use namespace::Namespace;
 use upstream::Upstream;
@@ -132,8 +125,7 @@ const ACCEPTED_ENCODINGS: &str = "grpc-accept-encoding";
 /// proxy.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
-/// Timeouts for the upstream requests of `/health` and `/metrics`.
-const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for the upstream request of `/metrics`.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state shared by all connections.
@@ -198,36 +190,7 @@ fn build_config(matches: &Matches) -> Result<Config, String> {
         require_empty_common_name(cert)?;
     }
     let path = |name: &str| matches.value(name).filter(|path| !path.is_empty()).map(Into::into);
-    let client_tls = TlsConfig {
-        cert_file: path("cert-file"),
-        key_file: path("key-file"),
-        trusted_ca_file: path("trusted-ca-file"),
-        crl_file: path("client-crl-file"),
-        auto_tls: matches.try_is_on("auto-tls")?,
-        ..TlsConfig::default()
-    };
-    let version = |name: &str| {
-        let version = matches.value(name).filter(|version| !version.is_empty()).map(TlsVersion::parse).transpose();
-        version.map_err(|error| format!("--{name}: {error}"))
-    };
-    let suites = matches.joined("listen-cipher-suites").unwrap_or_default();
-    let suites: Vec<_> = suites.split(',').filter(|suite| !suite.is_empty()).map(str::to_owned).collect();
-    // The parser's messages name the server's flag.
-    let rename_flag = |message: String| message.replacen("--cipher-suites", "--listen-cipher-suites", 1);
-    let (cipher_suites, warning) = tls::parse_suites(&suites).map_err(rename_flag)?;
-    if let Some(warning) = warning.map(rename_flag) {
-        tracing::warn!("{warning}");
-    }
-    let scheme = if client_tls.has_certificate() { "https" } else { "http" };
-    let address = matches.value("listen-addr").unwrap_or("127.0.0.1:23790");
     Ok(Config {
-        data_dir: Some(path("data-dir").unwrap_or_else(|| "default.proxy".into())),
-        listen_client_urls: vec![Url::parse(&format!("{scheme}://{address}"))?],
-        listen_peer_urls: Vec::new(),
-        client_tls,
-        tls_min_version: version("tls-min-version")?.unwrap_or(TlsVersion::Tls12),
-        tls_max_version: version("tls-max-version")?,
-        cipher_suites,
         discovery: Discovery {
             cert_file: path("cert"),
             key_file: path("key"),
@@ -235,7 +198,7 @@ fn build_config(matches: &Matches) -> Result<Config, String> {
             insecure_skip_tls_verify: matches.try_is_on("insecure-skip-tls-verify")?,
             ..Discovery::default()
         },
-        ..Config::default()
+        ..listener::config(matches)?
     })
 }
 
@@ -261,24 +224,22 @@ async fn serve(
     let certificates = ExpiryMonitor::new(Inventory::new(&config, &transports, "--"), Clock::system());
     certificates.export_to(&proxy.metrics);
     let url = &config.listen_client_urls[0];
-    let listener = listen(url).await?;
+    let listener = listener::bind(url).await?;
     tracing::info!(address = %url, "listening for gRPC proxy client requests");
     if let Some(url) = metrics_url {
-        let (listener, proxy) = (listen(&url).await?, proxy.clone());
+        let listener = listener::bind(&url).await?;
         tracing::info!(address = %url, "gRPC proxy listening for metrics");
         let tls = transports.client.clone().filter(|_| url.is_tls());
         if url.is_tls() && tls.is_none() {
             return Err(format!("--metrics-addr {url} requires --cert-file and --key-file"));
         }
         let has_key_names = scope.has_key_names && key_names::are_visible_at(&url, &config);
-        task::spawn(proxy.accept(listener, tls, Scope { has_grpc: false, has_key_names }));
+        task::spawn(listener::serve(listener, tls, proxy.handler(Scope { has_grpc: false, has_key_names })));
     }
     tracing::info!(address = %url, "started gRPC proxy");
     notify::notify_service_manager("READY=1");
     tokio::select! {
-        () = proxy.clone().accept(listener, transports.client, scope) => {
-            Err("the listener stopped unexpectedly".into())
-        }
+        never = listener::serve(listener, transports.client, proxy.handler(scope)) => match never {},
         never = certificates.run() => match never {},
         never = proxy.upstream.monitor() => match never {},
         () = proxy.upstream.auto_sync(&config, sync_interval), if !sync_interval.is_zero() => {
@@ -292,81 +253,21 @@ async fn serve(
     }
 }
 
-async fn listen(url: &Url) -> Result<TcpListener, String> {
-    let address = format!("{}:{}", url.host(), url.port().unwrap_or(0));
-    TcpListener::bind((url.host(), url.port().unwrap_or(0)))
-        .await
-        .map_err(|error| format!("listen tcp {address}: {error}"))
-}
-
 impl Proxy {
-    async fn accept(
-        self: Arc<Self>,
-        listener: TcpListener,
-        tls: Option<Arc<kelson::internal::tls::Acceptor>>,
-        scope: Scope,
-    ) {
-        loop {
-            match skip_aborted(|| listener.accept()).await {
-                Ok((stream, address)) => {
-                    drop(task::spawn(self.clone().serve_connection(stream, address, tls.clone(), scope)))
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "accept failed");
-                    tokio::time::sleep(Duration::from_millis(100)).await;
-                }
-            }
-        }
-    }
-
-    async fn serve_connection(
-        self: Arc<Self>,
-        stream: TcpStream,
-        address: SocketAddr,
-        tls: Option<Arc<kelson::internal::tls::Acceptor>>,
-        scope: Scope,
-    ) {
-        let local = match stream.local_addr() {
-            Ok(local) => local,
-            Err(error) => return tracing::debug!(%error, "connection ended"),
-        };
-        if let Err(error) = stream.set_nodelay(true) {
-            tracing::debug!(%error, "cannot set TCP_NODELAY");
-        }
-        let stream: Box<dyn Io> = match tls {
-            None => Box::new(stream),
-            Some(tls) => {
-                let mut visitor = HandshakeInfo { address: Some(address), ..HandshakeInfo::default() };
-                match tls.accept(stream, &mut visitor).await {
-                    Ok(stream) => Box::new(stream),
-                    Err(error) => {
-                        tracing::warn!("remote-addr" = %address, %error, "rejected connection on client endpoint");
-                        return;
-                    }
-                }
-            }
-        };
-        let service = hyper::service::service_fn(move |request: Request<Incoming>| {
-            let proxy = self.clone();
-            async move { Ok::<_, Infallible>(proxy.handle_request(request, scope, local).await) }
-        });
-        let server = auto::Builder::new(TokioExecutor::new());
-        if let Err(error) = server.serve_connection(TokioIo::new(stream), service).await {
-            tracing::debug!(%error, "connection ended");
-        }
+    fn handler(self: &Arc<Self>, scope: Scope) -> listener::Handler {
+        let proxy = self.clone();
+        Arc::new(move |request, local| {
+            let proxy = proxy.clone();
+            Box::pin(async move { proxy.handle_request(request, scope, local).await })
+        })
     }
 
     async fn handle_request(&self, request: Request<Incoming>, scope: Scope, local: SocketAddr) -> Response<Body> {
-        let content_type = request.headers().get(header::CONTENT_TYPE);
-        if scope.has_grpc
-            && content_type.is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/grpc"))
-        {
+        if scope.has_grpc && is_grpc(&request) {
             if let Some(method) = self.metrics.grpc.method(request.uri().path()) {
                 method.started.inc();
             }
-            let lists_itself = request.uri().path() == advertise::MEMBER_LIST
-                && !request.headers().contains_key(crate::client::dial::REAL_MEMBERS);
-            return match self.advertisement.as_ref().filter(|_| lists_itself) {
+            return match self.advertisement.as_ref().filter(|_| advertise::applies_to(&request)) {
                 Some(advertisement) => advertisement.member_list(request, local).await,
                 None => self.forward(request).await,
             };
@@ -384,14 +285,7 @@ impl Proxy {
                 text_response(StatusCode::INTERNAL_SERVER_ERROR, "Internal server error\n")
             }
             "/proxy/metrics" => text_response(StatusCode::OK, self.metrics.render()),
-            "/health" | "/proxy/health" => {
-                let (status, health, reason) = match self.health_error().await {
-                    None => (StatusCode::OK, "true", String::new()),
-                    Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, "false", reason),
-                };
-                let reason = serde_json::Value::from(reason);
-                text_response(status, format!(r#"{{"health":"{health}","reason":{reason}}}"#))
-            }
+            "/health" | "/proxy/health" => health_response(self.upstream.health_error().await),
             _ => text_response(StatusCode::NOT_FOUND, "404 page not found\n"),
         }
     }
@@ -430,23 +324,8 @@ impl Proxy {
                 if let Some(status) = request_error.get() {
                     return status.clone().into_http();
                 }
-                // A concurrent call may have failed over already.
-                let moved = self.upstream.fail_over(current);
-                tracing::warn!(%error, moved, "a member cannot be reached");
-                Status::unavailable(error.to_string()).into_http()
+                self.upstream.report_failure(current, &error).into_http()
             }
-        }
-    }
-
-    /// Checks the cluster with a read, as etcd's proxy does. Returns the error if it is unhealthy.
-    async fn health_error(&self) -> Option<String> {
-        let mut client = KvClient::new(self.upstream.member().0.channel());
-        let request = pb::RangeRequest { key: "a".into(), ..pb::RangeRequest::default() };
-        match tokio::time::timeout(HEALTH_TIMEOUT, client.range(request)).await {
-            Ok(Ok(_)) => None,
-            Ok(Err(status)) if status.code() == Code::PermissionDenied => None,
-            Ok(Err(status)) => Some(format!("GET ERROR:{}", status.message())),
-            Err(_) => Some("GET ERROR:context deadline exceeded".into()),
         }
     }
 }
@@ -456,16 +335,15 @@ fn without_key_names(body: &[u8]) -> String {
     String::from_utf8_lossy(body).split_inclusive('\n').filter(|line| !line.contains(Prefixes::FAMILY)).collect()
 }
 
-fn text_response(status: StatusCode, body: impl Into<Bytes>) -> Response<Body> {
-    let mut response = Response::new(Body::new(http_body_util::Full::new(body.into())));
-    *response.status_mut() = status;
-    let content_type = HeaderValue::from_static("text/plain; charset=utf-8");
-    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
-    response
-}
-
 #[cfg(test)]
 mod tests {
+    use std::convert::Infallible;
+
+    use hyper_util::rt::{TokioExecutor, TokioIo};
+    use kelson::config::TlsConfig;
+    use kelson::internal::tls::HandshakeInfo;
+    use tokio::net::TcpListener;
+
     use super::*;
 
     #[test]

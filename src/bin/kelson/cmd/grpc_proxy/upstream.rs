@@ -11,13 +11,18 @@ use kelson::Config;
 use kelson::internal::logging::field_list;
 use kelson::proto::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
+use pb::kv_client::KvClient;
 use serde_json::json;
+use tonic::codegen::StdError;
+use tonic::{Code, Status};
 
 use super::member::{Health, Keepalive, Member};
 use crate::client::dial::Remote;
 
 /// The pause between two rounds of health probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout of the read for `/health`.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout of a MemberList request.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -43,6 +48,13 @@ impl Upstream {
         Ok(Self { members: ArcSwap::from_pointee(members), current: AtomicUsize::new(0), keepalive })
     }
 
+    /// Starts with the first of `remotes`, of which there must be one.
+    pub fn of(remotes: impl Iterator<Item = Remote>) -> Self {
+        let keepalive = Keepalive::default();
+        let members = remotes.map(|remote| Arc::new(Member::new(remote, keepalive))).collect();
+        Self { members: ArcSwap::from_pointee(members), current: AtomicUsize::new(0), keepalive }
+    }
+
     /// Returns the current member, and its position for [`Upstream::fail_over`].
     pub fn member(&self) -> (Arc<Member>, usize) {
         let (members, current) = (self.members.load(), self.current.load(Ordering::Relaxed));
@@ -56,6 +68,28 @@ impl Upstream {
         let mut positions = (1..=members.len()).map(|step| current.wrapping_add(step));
         let next = positions.find(|index| members[index % members.len()].is_ready()).unwrap_or(current.wrapping_add(1));
         self.current.compare_exchange(current, next, Ordering::Relaxed, Ordering::Relaxed).is_ok()
+    }
+
+    /// Fails over from the member at `current`, which a call could not reach. Returns the status
+    /// for that call.
+    pub fn report_failure(&self, current: usize, error: &StdError) -> Status {
+        // A concurrent call may have failed over already.
+        let moved = self.fail_over(current);
+        tracing::warn!(%error, moved, "a member cannot be reached");
+        Status::unavailable(error.to_string())
+    }
+
+    /// Checks the cluster with a read, as etcd's proxy does. Returns the error if it is unhealthy.
+    pub async fn health_error(&self) -> Option<String> {
+        let mut client = KvClient::new(self.member().0.channel());
+        let request = pb::RangeRequest { key: "a".into(), ..pb::RangeRequest::default() };
+        match tokio::time::timeout(HEALTH_TIMEOUT, client.range(request)).await {
+            Ok(Ok(_)) => None,
+            Ok(Err(status)) if status.code() == Code::PermissionDenied => None,
+            Ok(Err(status)) if status.message().ends_with("user name is empty") => None,
+            Ok(Err(status)) => Some(format!("GET ERROR:{}", status.message())),
+            Err(_) => Some("GET ERROR:context deadline exceeded".into()),
+        }
     }
 
     /// Probes the members and fails over from unhealthy ones. Failed calls do not reveal a frozen
