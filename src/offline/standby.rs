@@ -25,7 +25,7 @@ use crate::persist::snapshot::{Snapshots, StateView};
 use crate::proto::{Record, etcdserverpb as pb, mvccpb};
 use crate::raft::{force_new_cluster, log_store};
 use crate::state::auth::Caller;
-use crate::state::{Command, HashKv, Meta, ResponseMode, Store};
+use crate::state::{Command, Meta, ResponseMode, Store};
 use crate::storage::data_dir::{self, DataDir};
 use crate::storage::fs::{self, Disk, OpenMode, RealDisk, encrypted};
 use crate::storage::wal::Wal;
@@ -220,7 +220,7 @@ impl Standby {
     }
 
     /// Returns the path that [`Standby::save_progress`] writes.
-    pub fn progress_path(&self) -> PathBuf {
+    fn progress_path(&self) -> PathBuf {
         self.dir.root().join(PROGRESS_FILE)
     }
 
@@ -312,17 +312,17 @@ impl Standby {
             .try_for_each(|id| self.apply(Command::LeaseRevoke(pb::LeaseRevokeRequest { id })).map(|_| ()))
     }
 
-    /// Compacts to the source's `compact_revision` and returns the KV hash at `revision`.
+    /// Durably discards the history before `revision`, unless that has been done.
     ///
     /// # Errors
     /// See [`Standby::apply_events`].
-    pub fn compact_and_hash(&mut self, compact_revision: i64, revision: i64) -> Result<HashKv, Error> {
-        if self.state().is_some_and(|store| store.compact_revision() < compact_revision) {
-            self.apply(Command::Compact(pb::CompactionRequest { revision: compact_revision, physical: false }))?;
+    pub fn compact(&mut self, revision: i64) -> Result<(), Error> {
+        if self.state().is_some_and(|store| store.compact_revision() < revision) {
+            self.apply(Command::Compact(pb::CompactionRequest { revision, physical: false }))?;
         }
         let store = self.state().ok_or_else(|| recovery_error("there is no snapshot yet"))?;
         while !store.compact_slice(store.revision(), COMPACTION_BATCH_KEYS).done {}
-        store.hash_kv(revision).map_err(recovery_error)
+        self.commit()
     }
 
     fn apply(&mut self, command: Command) -> Result<i64, Error> {

@@ -64,6 +64,7 @@ mod members;
 mod memory;
 mod metrics;
 mod migrate;
+mod migrate_live;
 mod migrate_users;
 mod nemesis;
 mod operate;

@@ -473,7 +473,8 @@ async fn write_until_refused(client: Client) -> i64 {
     for number in 1.. {
         let put = pb::PutRequest { key: format!("/fenced/{number}").into(), ..Default::default() };
         if let Err(status) = client.kv().put(put).await {
-            assert!(status.message().contains("user name is empty"), "{status}");
+            let reasons = ["corrupt cluster", "user name is empty"];
+            assert!(reasons.iter().any(|reason| status.message().contains(reason)), "{status}");
             return number - 1;
         }
     }
@@ -492,6 +493,7 @@ async fn fence(program: &Path) {
     let (old, new) = (scratch.path("old"), scratch.path("new"));
     let source = Member::start(program, &old, None).await;
     let client = source.client().await;
+    client.put("/first", b"1", 0).await;
     let writer = tokio::spawn(write_until_refused(source.client().await));
     drop(Follower::start(&["--from", &source.url, "--data-dir", &new]));
     let mut finish = vec!["migrate", "--from", &source.url, "--data-dir", &new, "--finish", "--fence"];
@@ -499,8 +501,8 @@ async fn fence(program: &Path) {
     finish.extend(["--user", "root:secret"]);
     let owned: Vec<String> = finish.iter().map(ToString::to_string).collect();
     let said = tokio::task::spawn_blocking(move || text(KELSON, &owned.iter().map(String::as_str).collect::<Vec<_>>()));
-    assert!(said.await.unwrap().contains("auth disable"));
-    let last = writer.await.unwrap();
+    assert!(said.await.unwrap().contains("--unfreeze"));
+    let last = writer.await.unwrap() + 1;
     assert!(client.all_at(0).await.is_err());
     // Expiry is a revocation, so not even root may revoke a lease.
     let refused = refusal(&["ctl", "--endpoints", &source.url, "--user", "root:secret", "lease", "revoke", "1"]);
@@ -517,10 +519,10 @@ async fn fence(program: &Path) {
     };
     let everything = format!("Everything up to revision {} ", last + 1);
     assert!(again("second", "root:secret").starts_with(&everything));
-    text(KELSON, &["ctl", "--endpoints", &source.url, "--user", "root:secret", "auth", "disable"]);
+    text(KELSON, &["migrate", "--from", &source.url, "--unfreeze", "--user", "root:secret"]);
     assert!(client.all_at(0).await.is_ok());
     let said = again("third", "root:another");
-    assert!(said.starts_with(&everything) && said.contains("auth disable"), "{said}");
+    assert!(said.starts_with(&everything) && said.contains("--unfreeze"), "{said}");
     assert!(client.all_at(0).await.is_err());
 }
 
@@ -636,7 +638,7 @@ async fn migration_preserves_users_and_auth_state() {
         assert!(refused.message().contains("user name is empty"), "{is_old}: {refused}");
 
         // A fence left by an interrupted run stays in place, and its user is not migrated.
-        assert!(finish(&early, &["--fence"]).contains("auth disable"));
+        assert!(finish(&early, &["--fence"]).contains("--unfreeze"));
         let member = Member::start(KELSON, &early, None).await;
         assert_eq!(member.client().await.all_at(0).await.unwrap().count, 1);
     }
@@ -1048,10 +1050,10 @@ async fn migration_to_running_cluster_keeps_acknowledged_writes() {
         let writer = tokio::spawn(write_until_refused(source.client().await));
         let finish = [&["migrate"][..], &args, &["--finish", "--fence", "--user", "root:secret"]].concat();
         let said = text(KELSON, &finish);
-        assert!(said.contains("with the same hash") && said.contains("auth disable"), "{said}");
+        assert!(said.contains("with the same hash") && said.contains("--unfreeze"), "{said}");
         assert_eq!(text(KELSON, &finish), said, "whoever was killed behind the fence may ask again");
         let last = format!("/fenced/{}", writer.await.unwrap());
-        text(KELSON, &["ctl", "--endpoints", &source.url, "--user", "root:secret", "auth", "disable"]);
+        text(KELSON, &["migrate", "--from", &source.url, "--unfreeze", "--user", "root:secret"]);
         let there = members[2].client().await.all_at(0).await.unwrap().kvs;
         assert!(there.iter().any(|record| record.key() == last.as_bytes()));
         assert_eq!(there, client.all_at(0).await.unwrap().kvs);
@@ -1074,13 +1076,14 @@ async fn restored_three(source: &Member, scratch: &Scratch, peer_urls: &[String;
     three(Path::new(KELSON), scratch, peer_urls, &[]).await
 }
 
-/// If an operator's `auth enable` were mistaken for an earlier fence, the users could keep writing
-/// and those writes would be lost.
+/// If an operator's `auth enable` were mistaken for an earlier fence, the copy would lack the users
+/// and admit every client.
 #[tokio::test]
 async fn auth_enabled_after_snapshot_is_not_mistaken_for_fence() {
     let scratch = Scratch::new();
     let (file, running, standing) = (scratch.path("s.db"), scratch.path("running"), scratch.path("standing"));
     let source = Member::start(KELSON, &scratch.path("old"), None).await;
+    source.client().await.put("/a", b"1", 0).await;
     text(KELSON, &["snapshot", "save", &file, "--endpoints", &source.url]);
     text(KELSON, &["snapshot", "restore", &file, "--data-dir", &running]);
     let target = Member::start(KELSON, &running, None).await;
@@ -1088,9 +1091,18 @@ async fn auth_enabled_after_snapshot_is_not_mistaken_for_fence() {
     for words in ["user add root:secret", "user add alice:hers", "user grant-role root root", "auth enable"] {
         text(KELSON, &["ctl", "--endpoints", &source.url].into_iter().chain(words.split(' ')).collect::<Vec<_>>());
     }
-    for into in [["--to", &target.url], ["--data-dir", &standing]] {
-        let finish = ["migrate", "--from", &source.url, "--finish", "--fence", "--user", "root:secret"];
-        let refused = refusal(&[&finish[..], &into].concat());
-        assert!(refused.contains("has the user alice"), "{refused}");
+    let finish = ["migrate", "--from", &source.url, "--finish", "--fence", "--user", "root:secret"];
+    let refused = refusal(&[&finish[..], &["--to", &target.url]].concat());
+    assert!(refused.contains("user alice exists only on the source"), "{refused}");
+    let put = ["ctl", "--endpoints", &source.url, "--user", "root:secret", "put", "/a", "2"];
+    text(KELSON, &put);
+
+    // A directory takes a new snapshot. The freeze stops the users, and lifting it keeps them.
+    text(KELSON, &[&finish[..], &["--data-dir", &standing]].concat());
+    assert!(refusal(&put).contains("corrupt cluster"));
+    text(KELSON, &["migrate", "--from", &source.url, "--unfreeze", "--user", "root:secret"]);
+    text(KELSON, &put);
+    for member in [source, Member::start(KELSON, &standing, None).await] {
+        assert!(member.client().await.all_at(0).await.unwrap_err().message().contains("user name is empty"));
     }
 }

@@ -175,17 +175,25 @@ impl Source {
 
     /// Creates a source for each item of a comma-separated list. Fails if the list is empty.
     pub fn for_endpoints(matches: &Matches, endpoints: &str) -> Result<Vec<Self>, String> {
-        let (options, timeout) = Self::read_options(matches)?;
-        let list = endpoint::split(endpoints);
-        if list.is_empty() {
-            return Err(format!("no endpoint in {endpoints:?}: expected HOST:PORT or a URL"));
-        }
-        list.iter().map(|endpoint| Self::with_options(options.clone(), endpoint, timeout)).collect()
+        Self::connector(matches)?(endpoints)
     }
 
-    fn read_options(matches: &Matches) -> Result<(ConnectOptions, Option<Duration>), String> {
+    /// Like [`Source::for_endpoints`], for several lists. It prompts for a password only once.
+    pub fn connector(matches: &Matches) -> Result<impl Fn(&str) -> Result<Vec<Self>, String>, String> {
         let options = ConnectOptions::new(matches, || prompt_for_password(io::stderr(), "Password: "))?;
-        Ok((options, duration(matches, "command-timeout")?))
+        let timeout = duration(matches, "command-timeout")?;
+        Ok(move |endpoints: &str| {
+            let list = endpoint::split(endpoints);
+            if list.is_empty() {
+                return Err(format!("no endpoint in {endpoints:?}: expected HOST:PORT or a URL"));
+            }
+            list.iter().map(|endpoint| Self::with_options(options.clone(), endpoint, timeout)).collect()
+        })
+    }
+
+    /// Returns the member's address and TLS settings.
+    pub fn remote(&self) -> &Remote {
+        &self.remote
     }
 
     /// Creates a source from options that are already parsed.

@@ -27,7 +27,7 @@ pub fn init_log(log: &config::Log) -> Result<(), logging::Error> {
 }
 
 /// Raises the soft open file limit to the hard limit, because each connection needs a descriptor.
-fn raise_open_file_limit() {
+pub fn raise_open_file_limit() {
     if let Err(error) = os::process::raise_descriptor_limit(u64::MAX) {
         tracing::warn!(%error, "cannot raise the open file limit");
     }

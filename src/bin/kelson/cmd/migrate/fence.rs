@@ -1,98 +1,202 @@
-//! `kelson migrate --fence`: locks clients out of the source cluster, so that no write is lost in
-//! the cutover. The fence enables authentication with root as the only user.
+//! The three ways in which a migration keeps clients from changing a cluster.
+//!
+//! | | Rejects | Leases expire | The migration can write | Works on |
+//! |---|---|---|---|---|
+//! | Freeze | Writes | No | No | etcd and kelson |
+//! | Lockout | Reads and writes | Yes | Yes | Clusters without users |
+//! | Replica mode | Writes | No | Yes | kelson |
+//!
+//! The cluster replicates and stores all three, so they outlast this process. Every function here
+//! can be repeated after a failure.
 
+use kelson::internal::base::shell::shell_quote;
 use kelson::internal::state::auth::ROOT;
 use kelson::internal::state::freeze;
 use kelson::proto::etcdserverpb as pb;
-use pb::auth_client::AuthClient;
-use pb::maintenance_client::MaintenanceClient;
-use tonic::Status;
+use pb::alarm_request::AlarmAction;
 
-use crate::client::session::{Session, Source};
+use super::cluster::Cluster;
+use super::connection::{CALL_TIMEOUT, Connection, marked, within};
+use super::error::{Error, Result};
 
-/// Maximum lag, in revisions, at which the source is fenced. Under continuous writes the lag never
-/// reaches zero.
-pub const LAG_REVISIONS_MAX: i64 = 10_000;
+/// The owner of the freeze of `--finish --fence`. Each attempt to switch has an owner of its own.
+pub const FINISH_OWNER: u32 = 0;
+/// A role without permissions that tells a lockout from the cluster's own authentication.
+pub const LOCKOUT_ROLE: &str = "kelson-migrate-lockout";
+/// The error for a lockout without the credentials that it needs.
+pub const NEEDS_ROOT: &str = "--fence requires --user root:PASSWORD, the account that it creates to lock clients out";
 
-/// A failure to read or change a cluster's authentication settings.
-pub enum AuthError {
-    /// The cluster is unreachable or rejected a request.
-    Source(String),
-    /// An error that a retry cannot fix.
-    Fatal(String),
+/// Freezes a cluster. Its revision is final when the call returns.
+pub async fn freeze(member: &Connection, owner: u32) -> Result<()> {
+    set_freeze(member, owner, AlarmAction::Activate).await?;
+    require_frozen(member).await
 }
 
-/// Creates the root user and enables authentication, after which the source rejects all other
-/// clients. Reuses the user and role left by an earlier fence.
-///
-/// Returns false without changing anything if `had_auth` is set: authentication was enabled at the
-/// time of the snapshot, so an earlier fence is still in place.
-pub async fn enable(
-    source: &Source,
-    session: &Session,
-    (name, password): (&str, &str),
-    had_auth: bool,
-) -> Result<bool, AuthError> {
-    let user_exists = require_sole_user(source, session, name).await?;
-    let source_error = |status: Status| AuthError::Source(source.describe_error(&status));
-    let mut auth = AuthClient::new(session.channel.clone());
-    if had_auth {
-        return Ok(false);
+/// Proves that leases cannot expire, by revoking the one lease that never exists. The alarm alone
+/// is no proof: etcd 3.4 and 3.5 stop enforcing it when a NOSPACE alarm comes or goes.
+pub async fn require_frozen(member: &Connection) -> Result<()> {
+    let request = member.session.request(pb::LeaseRevokeRequest { id: 0 });
+    match within(CALL_TIMEOUT, member.lease().lease_revoke(request)).await {
+        Err(status) if status.message().contains("corrupt cluster") => Ok(()),
+        Err(status) if !status.message().contains("lease not found") => Err(member.failure(&status)),
+        _ => Err(Error::Fatal(format!(
+            "{} does not enforce the freeze: stop any job that disarms its alarms, lift the freeze and try again",
+            member.endpoint()
+        ))),
     }
-    if !user_exists {
-        let user = pb::AuthUserAddRequest { name: name.into(), password: password.into(), ..Default::default() };
-        auth.user_add(session.request(user)).await.map_err(source_error)?;
-    } else {
-        let (name, password) = (name.into(), password.into());
-        let change = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
-        auth.user_change_password(session.request(change)).await.map_err(source_error)?;
+}
+
+/// Lifts one freeze.
+pub async fn lift_freeze(member: &Connection, owner: u32) -> Result<()> {
+    set_freeze(member, owner, AlarmAction::Deactivate).await
+}
+
+async fn set_freeze(member: &Connection, owner: u32, action: AlarmAction) -> Result<()> {
+    let pb::AlarmMember { member_id, alarm } = freeze::alarm(owner);
+    let request = member.session.request(pb::AlarmRequest { action: action.into(), member_id, alarm });
+    member.call(member.maintenance().alarm(request)).await.map(drop)
+}
+
+/// Starts or ends replica mode on a cluster that has it. Starting needs every member.
+pub async fn set_replica(member: &mut Connection, is_replica: bool) -> Result<()> {
+    let action = if is_replica { AlarmAction::Activate } else { AlarmAction::Deactivate };
+    let request = marked(member.request(pb::AlarmRequest { action: action.into(), ..Default::default() }));
+    member.call(member.maintenance().alarm(request)).await?;
+    member.is_replicator = is_replica;
+    Ok(())
+}
+
+/// The part of a cluster's authentication settings that decides about a lockout.
+pub struct Access {
+    /// True if authentication is enabled.
+    pub is_enabled: bool,
+    /// True if there is a user other than root, who would pass a lockout.
+    pub has_users: bool,
+    /// True if a lockout was begun and not removed.
+    pub has_lockout: bool,
+}
+
+impl Access {
+    /// Reads the settings.
+    pub async fn read(member: &Connection) -> Result<Self> {
+        let mut auth = member.auth();
+        let users = member.call(auth.user_list(member.request(pb::AuthUserListRequest {}))).await?.users;
+        let roles = member.call(auth.role_list(member.request(pb::AuthRoleListRequest {}))).await?.roles;
+        let (is_enabled, _) = auth_state(member).await?;
+        let has_users = users.iter().any(|user| user != ROOT);
+        let has_lockout = !has_users && roles.iter().any(|role| role == LOCKOUT_ROLE);
+        Ok(Self { is_enabled, has_users, has_lockout })
     }
-    if let Err(status) = auth.role_add(session.request(pb::AuthRoleAddRequest { name: ROOT.into() })).await
-        && !status.message().contains("already exists")
-    {
-        return Err(source_error(status));
+
+    /// Returns true if the cluster has authentication other than a lockout.
+    pub fn has_own_auth(&self) -> bool {
+        self.is_enabled && !self.has_lockout
     }
-    let grant = pb::AuthUserGrantRoleRequest { user: name.into(), role: ROOT.into() };
-    auth.user_grant_role(session.request(grant)).await.map_err(source_error)?;
-    auth.auth_enable(session.request(pb::AuthEnableRequest {})).await.map_err(source_error)?;
+
+    /// Returns true if a lockout keeps, or would keep, every client out.
+    pub fn allows_lockout(&self) -> bool {
+        !self.has_users && !self.has_own_auth()
+    }
+}
+
+/// Returns true if authentication is enabled, and the auth revision if the server reports it.
+pub async fn auth_state(member: &Connection) -> Result<(bool, Option<u64>)> {
+    if let Some(status) = member.auth_status().await? {
+        return Ok((status.enabled, Some(status.auth_revision)));
+    }
+    // etcd 3.4 shows it only in the error of a login.
+    match within(CALL_TIMEOUT, member.auth().authenticate(pb::AuthenticateRequest::default())).await {
+        Err(status) if status.message().contains("authentication is not enabled") => Ok((false, None)),
+        Err(status) if !status.message().contains("authentication failed") => Err(member.failure(&status)),
+        _ => Ok((true, None)),
+    }
+}
+
+/// Returns true if a lockout is in force. Without a token, this appends nothing to the Raft log.
+pub async fn is_locked_out(member: &Connection) -> Result<bool> {
+    Ok(member.session.token.is_some() && Access::read(member).await?.has_lockout)
+}
+
+/// Returns the password for a lockout.
+pub fn root_password(member: &Connection) -> Result<String> {
+    match member.member.credentials() {
+        Some((ROOT, password)) => Ok(password.to_owned()),
+        _ => Err(Error::Fatal(NEEDS_ROOT.to_owned())),
+    }
+}
+
+/// Enables authentication with root as the only user, and logs in again. Returns false, and changes
+/// nothing, if the cluster has users or authentication of its own.
+pub async fn lock_out(member: &mut Connection) -> Result<bool> {
+    let access = Access::read(member).await?;
+    if access.is_enabled || !access.allows_lockout() {
+        return Ok(access.allows_lockout());
+    }
+    let password = root_password(member)?;
+    let mut auth = member.auth();
+    // The marker comes first, so that an interrupted lockout is recognized.
+    for name in [LOCKOUT_ROLE, ROOT] {
+        let role = pb::AuthRoleAddRequest { name: name.into() };
+        member.call_expecting("already exists", auth.role_add(member.request(role))).await?;
+    }
+    let user = pb::AuthUserAddRequest { name: ROOT.into(), password, ..Default::default() };
+    // A root that was added with --no-password could not log in after a change of its password.
+    let deletion = pb::AuthUserDeleteRequest { name: ROOT.into() };
+    member.call_expecting("not found", auth.user_delete(member.request(deletion))).await?;
+    member.call(auth.user_add(member.request(user))).await?;
+    let grant = pb::AuthUserGrantRoleRequest { user: ROOT.into(), role: ROOT.into() };
+    member.call(auth.user_grant_role(member.request(grant))).await?;
+    member.call(auth.auth_enable(member.request(pb::AuthEnableRequest {}))).await?;
+    *member = Connection::open(member.member.clone()).await?;
     Ok(true)
 }
 
-/// Freezes the source. Authentication stops its clients, but not the expiry of its leases.
-pub async fn freeze(source: &Source, session: &Session) -> Result<(), AuthError> {
-    let pb::AlarmMember { member_id, alarm } = freeze::alarm(0);
-    let request = pb::AlarmRequest { action: pb::alarm_request::AlarmAction::Activate.into(), member_id, alarm };
-    let response = MaintenanceClient::new(session.channel.clone()).alarm(session.request(request)).await;
-    response.map(drop).map_err(|status| AuthError::Source(source.describe_error(&status)))
+/// Ends replica mode and a lockout. Returns the names of those that were in force.
+pub async fn admit_clients(member: &mut Connection) -> Result<Vec<&'static str>> {
+    let mut removed = Vec::new();
+    if member.status().await?.is_replica == Some(true) {
+        set_replica(member, false).await?;
+        removed.push("replica mode");
+    }
+    if Access::read(member).await?.has_lockout {
+        member.call(member.auth().auth_disable(member.request(pb::AuthDisableRequest {}))).await?;
+        member.session.token = None;
+        let marker = pb::AuthRoleDeleteRequest { role: LOCKOUT_ROLE.into() };
+        member.call_expecting("not found", member.auth().role_delete(member.request(marker))).await?;
+        removed.push("the lockout");
+    }
+    Ok(removed)
 }
 
-/// Checks that `name` is root and that the source has no other user who could pass the fence.
-/// Returns true if the user already exists.
-pub async fn require_sole_user(source: &Source, session: &Session, name: &str) -> Result<bool, AuthError> {
-    if name != ROOT {
-        return Err(AuthError::Fatal(
-            "--fence requires the user root: etcd cannot enable authentication without it".to_owned(),
-        ));
+/// `--unfreeze`: removes everything that a migration has put on `cluster`, but no other alarm.
+pub async fn remove_all(cluster: &Cluster) -> Result<String> {
+    let mut member = cluster.connect().await?;
+    let mut removed = admit_clients(&mut member).await?;
+    for owner in member.status().await?.freezes() {
+        lift_freeze(&member, owner).await?;
+        removed.push("the freeze");
     }
-    let source_error = |status: Status| AuthError::Source(source.describe_error(&status));
-    let mut auth = AuthClient::new(session.channel.clone());
-    let users =
-        auth.user_list(session.request(pb::AuthUserListRequest {})).await.map_err(source_error)?.into_inner().users;
-    if let Some(other) = users.iter().find(|user| *user != name) {
-        return Err(AuthError::Fatal(format!(
-            "--fence requires a cluster without users, but {} has the user {other}, who could still connect: stop \
-             the clients instead, and omit --fence",
-            source.endpoint
-        )));
+    removed.dedup();
+    let mut summary = match removed.is_empty() {
+        true => format!("No migration restricts {cluster}.\n"),
+        false => format!(
+            "Lifted {} on {cluster}. Stop the migration's other cluster. If that one has issued later revisions, its \
+             writes are not here, and its clients must be restarted, or their watches will skip writes.\n",
+            removed.join(" and ")
+        ),
+    };
+    for error in member.status().await?.response.errors {
+        summary += &format!("The cluster still reports: {}\n", error.trim().escape_debug());
     }
-    Ok(!users.is_empty())
+    Ok(summary)
 }
 
-/// Returns the message that tells the operator how to remove the fence.
-pub fn removal_hint(source: &Source, name: &str) -> String {
-    let endpoint = &source.endpoint;
+/// Returns the sentence that tells the operator how to lift a freeze.
+pub fn removal_hint(cluster: &Cluster) -> String {
+    let user = cluster.members[0].credentials().map(|(name, _)| format!(" --user {}", shell_quote(name)));
     format!(
-        "The source cluster is now frozen and accepts only user {name}. To undo this, run: etcdctl --endpoints {endpoint} \
-         --user {name} auth disable && etcdctl --endpoints {endpoint} alarm disarm\n"
+        "To lift the freeze, run this with the same TLS flags: kelson migrate --from {} --unfreeze{}",
+        shell_quote(&cluster.to_string()),
+        user.unwrap_or_default()
     )
 }

@@ -1,0 +1,119 @@
+//! One side of a migration: a list of endpoints, and the choice of the member to talk to.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use kelson::proto::etcdserverpb as pb;
+use pb::cluster_client::ClusterClient;
+use tonic::metadata::MetadataValue;
+
+use super::connection::{Connection, MemberStatus};
+use super::error::{Error, Result};
+use crate::client::dial::REAL_MEMBERS;
+use crate::client::session::Source;
+
+/// Time for which [`Cluster::connect`] waits for the leader once another member has responded.
+const LEADER_GRACE: Duration = Duration::from_millis(200);
+
+/// The endpoints of a cluster. There is at least one.
+#[derive(Clone)]
+pub struct Cluster {
+    /// The members in the order given.
+    pub members: Arc<[Arc<Source>]>,
+}
+
+impl fmt::Display for Cluster {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(&self.endpoints().join(","))
+    }
+}
+
+impl Cluster {
+    /// Creates a cluster without connecting to it.
+    pub fn new(members: Vec<Source>) -> Self {
+        assert!(!members.is_empty(), "an empty endpoint list is rejected when it is parsed");
+        Self { members: members.into_iter().map(Arc::new).collect() }
+    }
+
+    /// Returns the endpoints as the user typed them.
+    pub fn endpoints(&self) -> Vec<String> {
+        self.members.iter().map(|member| member.endpoint.clone()).collect()
+    }
+
+    /// Connects to a member that has a quorum. Prefers the leader, which the others would have to
+    /// ask about every lease.
+    pub async fn connect(&self) -> Result<Connection> {
+        let mut members = self.survey(LEADER_GRACE).await?;
+        let leader = members.iter().position(|(_, status)| status.is_leader());
+        Ok(members.swap_remove(leader.unwrap_or(0)).0)
+    }
+
+    /// Connects to every member that has a quorum and responds within `grace` of the first one.
+    /// Returns at least one, in the order of the endpoints.
+    pub async fn survey(&self, grace: Duration) -> Result<Vec<(Connection, MemberStatus)>> {
+        let mut probes: FuturesUnordered<_> = self.members.iter().cloned().map(probe).collect();
+        let mut found = Vec::new();
+        let mut failures = Vec::new();
+        while found.is_empty() {
+            match probes.next().await {
+                Some(Ok(member)) => found.push(member),
+                Some(Err(error)) => failures.push(error.to_string()),
+                None => return Err(Error::Unavailable(failures.join("; "))),
+            }
+        }
+        let others: Vec<_> = probes.take_until(tokio::time::sleep(grace)).collect().await;
+        found.extend(others.into_iter().flatten());
+        found.sort_by_key(|(found, _)| self.members.iter().position(|member| Arc::ptr_eq(member, &found.member)));
+        let (first, first_status) = &found[0];
+        if let Some((other, _)) = found.iter().find(|(_, status)| status.cluster_id() != first_status.cluster_id()) {
+            return Err(Error::Fatal(format!(
+                "{} and {} belong to different clusters: correct the endpoint list",
+                first.endpoint(),
+                other.endpoint()
+            )));
+        }
+        Ok(found)
+    }
+}
+
+async fn probe(member: Arc<Source>) -> Result<(Connection, MemberStatus)> {
+    let connection = Connection::open(member).await?;
+    connection.revision().await?;
+    let status = connection.status().await?;
+    Ok((connection, status))
+}
+
+/// Fails if both connections lead to one cluster. Writes to neither.
+///
+/// A restored copy can have its source's IDs, and two hosts can both advertise `localhost`. The
+/// target's Raft position must therefore also lie between two readings of the source's.
+pub async fn require_distinct(source: &Connection, target: &Connection) -> Result<()> {
+    let position = async |member: &Connection| {
+        member.revision().await?;
+        let status = member.status().await?;
+        Ok::<_, Error>((status.cluster_id(), status.response.raft_term, status.response.raft_index))
+    };
+    let before = position(source).await?;
+    let between = position(target).await?;
+    let after = position(source).await?;
+    if !(before..=after).contains(&between) || client_urls(source).await?.is_disjoint(&client_urls(target).await?) {
+        return Ok(());
+    }
+    Err(Error::Fatal(format!(
+        "{} and {} are members of the same cluster: --to must name a separate cluster that was restored from a \
+         snapshot of the source",
+        source.endpoint(),
+        target.endpoint()
+    )))
+}
+
+async fn client_urls(member: &Connection) -> Result<BTreeSet<String>> {
+    let mut request = member.request(pb::MemberListRequest::default());
+    request.metadata_mut().insert(REAL_MEMBERS, MetadataValue::from_static("true"));
+    let listed = member.call(ClusterClient::new(member.session.channel.clone()).member_list(request)).await?;
+    Ok(listed.members.into_iter().flat_map(|member| member.client_ur_ls).collect())
+}

@@ -1,0 +1,266 @@
+//! A migration's connection to one member of the source or the target. Every call has a timeout.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use kelson::internal::api::grpc::authn::REPLICA;
+use kelson::internal::state::freeze;
+use kelson::proto::etcdserverpb as pb;
+use pb::auth_client::AuthClient;
+use pb::kv_client::KvClient;
+use pb::lease_client::LeaseClient;
+use pb::maintenance_client::MaintenanceClient;
+use pb::watch_client::WatchClient;
+use pb::watch_request::RequestUnion;
+use tokio::sync::oneshot;
+use tonic::metadata::MetadataValue;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Response, Status, Streaming};
+
+use super::error::{Error, Result};
+use crate::client::session::{Session, Source};
+
+/// As a key, the first one; as the end of a range, no limit.
+pub const ALL_KEYS: Bytes = Bytes::from_static(&[0]);
+/// Maximum number of lease calls in flight. An etcd follower opens a peer connection for each.
+pub const LEASE_CALLS_MAX: usize = 64;
+/// Longer than a member's own request timeout, whose error says more.
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(15);
+/// A login also waits for bcrypt.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// An authenticated connection.
+#[derive(Clone)]
+pub struct Connection {
+    /// The member's address and the credentials.
+    pub member: Arc<Source>,
+    /// The channel and the token.
+    pub session: Session,
+    /// True if requests are marked as replicated writes, which only a replica accepts.
+    pub is_replicator: bool,
+}
+
+/// A member's status.
+pub struct MemberStatus {
+    /// The response as etcd defines it.
+    pub response: pb::StatusResponse,
+    /// True in replica mode; `None` if the server has no such mode.
+    pub is_replica: Option<bool>,
+}
+
+impl MemberStatus {
+    /// Returns the ID of the member's cluster.
+    pub fn cluster_id(&self) -> u64 {
+        self.response.header.as_ref().map_or(0, |header| header.cluster_id)
+    }
+
+    /// Returns true if the member is the leader.
+    pub fn is_leader(&self) -> bool {
+        self.response.header.as_ref().is_some_and(|header| header.member_id == self.response.leader)
+    }
+
+    /// Returns the owners of the freezes on the cluster. They are parsed from the status, because
+    /// listing alarms appends to the Raft log.
+    pub fn freezes(&self) -> Vec<u32> {
+        let owner = |error: &String| {
+            let id = error.trim().strip_prefix("memberID:")?.strip_suffix("alarm:CORRUPT")?;
+            freeze::owner(&pb::AlarmMember { member_id: id.trim().parse().ok()?, alarm: pb::AlarmType::Corrupt.into() })
+        };
+        self.response.errors.iter().filter_map(owner).collect()
+    }
+}
+
+/// An open watch.
+pub struct Watch {
+    responses: Streaming<pb::WatchResponse>,
+    /// Dropping the sender ends the request stream, which would otherwise keep the connection open.
+    _guard: oneshot::Sender<Infallible>,
+}
+
+impl Watch {
+    /// Waits for the next response. Cancelling the call loses nothing.
+    pub async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
+        self.responses.next().await.unwrap_or_else(|| Err(Status::unavailable("the watch stream was closed")))
+    }
+}
+
+/// Fails `call` if it takes longer than `timeout`.
+pub async fn within<T>(timeout: Duration, call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    let result = tokio::time::timeout(timeout, call).await;
+    result.unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no response after {timeout:?}"))))
+}
+
+/// Marks a request as one from `kelson migrate`. etcd ignores the mark.
+pub fn marked<T>(mut request: Request<T>) -> Request<T> {
+    request.metadata_mut().insert(REPLICA, MetadataValue::from_static("true"));
+    request
+}
+
+impl Connection {
+    /// Connects and logs in.
+    pub async fn open(member: Arc<Source>) -> Result<Self> {
+        let login = tokio::time::timeout(LOGIN_TIMEOUT, member.log_in()).await;
+        let session = login.unwrap_or_else(|_| Err(format!("{} did not complete the login", member.endpoint)));
+        Ok(Self { session: session.map_err(Error::Unavailable)?, member, is_replicator: false })
+    }
+
+    /// Returns the endpoint as the user typed it.
+    pub fn endpoint(&self) -> &str {
+        &self.member.endpoint
+    }
+
+    /// Wraps a message in a request with this connection's metadata.
+    pub fn request<T>(&self, message: T) -> Request<T> {
+        let request = self.session.request(message);
+        if self.is_replicator { marked(request) } else { request }
+    }
+
+    /// Returns a client of the KV service.
+    pub fn kv(&self) -> KvClient<Channel> {
+        KvClient::new(self.session.channel.clone()).max_decoding_message_size(usize::MAX)
+    }
+
+    /// Returns a client of the Lease service.
+    pub fn lease(&self) -> LeaseClient<Channel> {
+        LeaseClient::new(self.session.channel.clone()).max_decoding_message_size(usize::MAX)
+    }
+
+    /// Returns a client of the Auth service.
+    pub fn auth(&self) -> AuthClient<Channel> {
+        AuthClient::new(self.session.channel.clone()).max_decoding_message_size(usize::MAX)
+    }
+
+    /// Returns a client of the Maintenance service.
+    pub fn maintenance(&self) -> MaintenanceClient<Channel> {
+        MaintenanceClient::new(self.session.channel.clone())
+    }
+
+    /// Describes a failed call.
+    pub fn failure(&self, status: &Status) -> Error {
+        Error::Unavailable(match status.code() {
+            Code::DeadlineExceeded => format!("{}: {}", self.endpoint(), status.message()),
+            _ => self.member.describe_error(status),
+        })
+    }
+
+    /// Waits for the response to a call.
+    pub async fn call<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T> {
+        within(CALL_TIMEOUT, call).await.map(Response::into_inner).map_err(|status| self.failure(&status))
+    }
+
+    /// Like [`Connection::call`], but returns `None` for an error that contains `expected`.
+    pub async fn call_expecting<T>(
+        &self,
+        expected: &str,
+        call: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<Option<T>> {
+        match within(CALL_TIMEOUT, call).await {
+            Ok(response) => Ok(Some(response.into_inner())),
+            Err(status) if status.message().contains(expected) => Ok(None),
+            Err(status) => Err(self.failure(&status)),
+        }
+    }
+
+    /// Returns the cluster's revision. The read is linearizable, so the member is then up to date.
+    pub async fn revision(&self) -> Result<i64> {
+        let probe = pb::RangeRequest { key: ALL_KEYS, count_only: true, ..Default::default() };
+        let response = self.call(self.kv().range(self.request(probe))).await?;
+        Ok(response.header.map_or(0, |header| header.revision))
+    }
+
+    /// Returns the member's status.
+    pub async fn status(&self) -> Result<MemberStatus> {
+        let request = marked(self.request(pb::StatusRequest {}));
+        let response = within(CALL_TIMEOUT, self.maintenance().status(request)).await;
+        let response = response.map_err(|status| self.failure(&status))?;
+        let is_replica = response.metadata().get(REPLICA).map(|value| value == "true");
+        Ok(MemberStatus { response: response.into_inner(), is_replica })
+    }
+
+    /// Returns the authentication status, or `None` from etcd 3.4, which does not report it.
+    pub async fn auth_status(&self) -> Result<Option<pb::AuthStatusResponse>> {
+        match within(CALL_TIMEOUT, self.auth().auth_status(self.request(pb::AuthStatusRequest {}))).await {
+            Ok(response) => Ok(Some(response.into_inner())),
+            Err(status) if status.code() == Code::Unimplemented => Ok(None),
+            Err(status) => Err(self.failure(&status)),
+        }
+    }
+
+    /// Returns the compacted revision, which is known to be at least `known`.
+    ///
+    /// Only a cancelled watch names that revision cheaply. A read comes first, because a watch
+    /// that is not cancelled makes the member scan its history.
+    pub async fn compact_revision(&self, known: i64) -> Result<i64> {
+        let revision = known.max(1);
+        let probe = pb::RangeRequest { key: ALL_KEYS, revision, count_only: true, ..Default::default() };
+        if self.call_expecting("has been compacted", self.kv().range(self.request(probe))).await?.is_some() {
+            return Ok(known);
+        }
+        let mut watch = self.watch(revision).await?;
+        let cancellation = within(CALL_TIMEOUT, async {
+            loop {
+                let response = watch.next().await?;
+                if response.canceled {
+                    return Ok(response.compact_revision.max(known));
+                }
+            }
+        });
+        cancellation.await.map_err(|status| self.failure(&status))
+    }
+
+    /// Watches all keys from `start_revision`.
+    pub async fn watch(&self, start_revision: i64) -> Result<Watch> {
+        let create =
+            pb::WatchCreateRequest { key: ALL_KEYS, range_end: ALL_KEYS, start_revision, ..Default::default() };
+        let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let (guard, guard_dropped) = oneshot::channel();
+        let keep_open = guard_dropped.into_stream().filter_map(|_: Result<Infallible, _>| std::future::ready(None));
+        let requests = stream::iter([create]).chain(keep_open);
+        let mut client = WatchClient::new(self.session.channel.clone()).max_decoding_message_size(usize::MAX);
+        Ok(Watch { responses: self.call(client.watch(self.request(requests))).await?, _guard: guard })
+    }
+
+    /// Returns the IDs of all leases.
+    pub async fn leases(&self) -> Result<BTreeSet<i64>> {
+        // etcd lists the member's own state, however stale it is.
+        self.revision().await?;
+        let listed = self.call(self.lease().lease_leases(self.request(pb::LeaseLeasesRequest {}))).await?;
+        Ok(listed.leases.iter().map(|lease| lease.id).collect())
+    }
+
+    /// Returns the TTL in seconds with which a lease was granted, or `None` if it does not exist.
+    pub async fn granted_ttl(&self, id: i64) -> Result<Option<i64>> {
+        let request = self.request(pb::LeaseTimeToLiveRequest { id, keys: false });
+        let lease = self.call(self.lease().lease_time_to_live(request)).await?;
+        Ok(Some(lease.granted_ttl).filter(|&ttl| ttl > 0))
+    }
+
+    /// Returns the granted TTLs of those leases among `ids` that exist.
+    pub async fn granted_ttls(&self, ids: impl IntoIterator<Item = i64>) -> Result<BTreeMap<i64, i64>> {
+        let queries = stream::iter(ids).map(async |id| Ok(self.granted_ttl(id).await?.map(|ttl| (id, ttl))));
+        queries.buffer_unordered(LEASE_CALLS_MAX).try_filter_map(async |lease| Ok(lease)).try_collect().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn freezes_are_told_from_other_alarms() {
+        let id = |owner| freeze::alarm(owner).member_id;
+        let errors = vec![
+            format!("memberID:{} alarm:CORRUPT ", id(0)),
+            format!("memberID:{}  alarm:CORRUPT", id(7)),
+            format!("memberID:{} alarm:NOSPACE", id(8)),
+            "memberID:9 alarm:CORRUPT".to_owned(),
+            "alarm:CORRUPT".to_owned(),
+        ];
+        let status = MemberStatus { response: pb::StatusResponse { errors, ..Default::default() }, is_replica: None };
+        assert_eq!(status.freezes(), [0, 7]);
+    }
+}

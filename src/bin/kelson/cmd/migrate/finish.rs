@@ -1,0 +1,118 @@
+//! `--finish`: brings a target to the source's final revision, and proves that they are equal.
+
+use kelson::proto::etcdserverpb as pb;
+
+use super::connection::Connection;
+use super::error::{Error, Result};
+use super::fence::{self, Access};
+use super::follower::{Feed, Follower, REPORT_INTERVAL, Schedule};
+use super::target::{LeaseCheck, Target};
+use super::verify::Verified;
+use crate::args::print_stderr;
+
+/// Maximum lag, in revisions, at which the source is frozen. Under continuous writes the lag never
+/// reaches zero.
+const LAG_REVISIONS_MAX: i64 = 10_000;
+
+/// A target that has everything.
+pub struct Finished {
+    /// The final comparison.
+    pub verified: Verified,
+    /// The state of the source, and what the operator does about it.
+    pub advice: String,
+}
+
+/// Copies the remaining writes. With `is_fencing`, it freezes the source; otherwise it waits until
+/// the source's clients have stopped.
+pub async fn finish<T: Target>(follower: &mut Follower<T>, is_fencing: bool) -> Result<Finished> {
+    if !is_fencing {
+        return follower.run(finish_when_quiet).await;
+    }
+    let mut may_be_frozen = false;
+    let result = follower.run(async |follower, feed| finish_frozen(follower, feed, &mut may_be_frozen).await).await;
+    result.map_err(|error| match may_be_frozen {
+        true => Error::Fatal(format!("{error}\nThe source is frozen. {}", fence::removal_hint(&follower.source))),
+        false => error,
+    })
+}
+
+async fn finish_frozen<T: Target>(
+    follower: &mut Follower<T>,
+    feed: &mut Feed,
+    may_be_frozen: &mut bool,
+) -> Result<Finished> {
+    // Everything that can be rejected without an outage comes before the freeze.
+    require_data(&feed.source).await?;
+    if Access::read(&feed.source).await?.allows_lockout() {
+        fence::root_password(&feed.source)?;
+    }
+    follower.target.check_users(&feed.source).await?;
+    while feed.source.revision().await? - follower.target.revision() > LAG_REVISIONS_MAX {
+        follower.follow_to_present(feed).await?;
+    }
+    follower.catch_up(feed).await?;
+
+    let hint = fence::removal_hint(&follower.source);
+    if !std::mem::replace(may_be_frozen, true) {
+        print_stderr(&format!("freezing the source. {hint}"));
+    }
+    fence::freeze(&feed.source, fence::FINISH_OWNER).await?;
+    follower.catch_up(feed).await?;
+    let verified = follower.verify(feed).await?;
+    follower.target.sync_leases(&feed.source, LeaseCheck::FinalAll).await?;
+    follower.target.check_users(&feed.source).await?;
+    // Reads stay correct until the target takes a write, so they are stopped last.
+    let state = match fence::lock_out(&mut feed.source).await? {
+        true => "is frozen and accepts only user root",
+        false => "is frozen, but its users can still read from it",
+    };
+    fence::require_frozen(&feed.source).await?;
+    if feed.source.revision().await? != verified.revision {
+        return Err(Error::Unavailable(format!("{} took a write after the freeze", feed.source.endpoint())));
+    }
+    let advice = format!(
+        "The source {state}. Its /health and /readyz now fail. Stop it, so that open watches and keep-alives move to \
+         the target.\n{hint}\n"
+    );
+    Ok(Finished { verified, advice })
+}
+
+async fn finish_when_quiet<T: Target>(follower: &mut Follower<T>, feed: &mut Feed) -> Result<Finished> {
+    require_data(&feed.source).await?;
+    let mut reminders = Schedule::every(REPORT_INTERVAL);
+    loop {
+        follower.follow_to_present(feed).await?;
+        if feed.source.revision().await? == follower.target.revision() {
+            let verified = follower.verify(feed).await?;
+            follower.target.sync_leases(&feed.source, LeaseCheck::All).await?;
+            follower.target.check_users(&feed.source).await?;
+            if feed.source.revision().await? == verified.revision {
+                let advice = "warning: the source is not frozen. If it issues another revision, if only by expiring a \
+                              lease, a watch that moves from it to the copy skips writes. Restart the clients when \
+                              you move them.\n";
+                return Ok(Finished { verified, advice: advice.to_owned() });
+            }
+        }
+        if reminders.take_due() {
+            print_stderr("the source is still receiving writes: stop the clients, or add --fence");
+        }
+        // Hashing is expensive for the source, so wait for a pause in its writes.
+        follower.follow_to_pause(feed).await?;
+    }
+}
+
+/// Fails for a cluster that has never been used, which is more likely a wrong address.
+pub async fn require_data(source: &Connection) -> Result<()> {
+    let mut auth = source.auth();
+    let has_data = source.revision().await? > 1
+        || !source.leases().await?.is_empty()
+        || !source.call(auth.user_list(source.request(pb::AuthUserListRequest {}))).await?.users.is_empty()
+        || !source.call(auth.role_list(source.request(pb::AuthRoleListRequest {}))).await?.roles.is_empty();
+    if has_data {
+        return Ok(());
+    }
+    Err(Error::Fatal(format!(
+        "{} has never held data, so there is nothing to migrate: check --from",
+        source.endpoint()
+    )))
+}

@@ -1,0 +1,114 @@
+//! The steps of a switch that come before the decision. Any of them can be abandoned.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::proxy::Proxy;
+use super::side::Side;
+use super::{active, streams};
+use crate::cmd::migrate::error::{Error, Result};
+use crate::cmd::migrate::follower::{Feed, Follower};
+use crate::cmd::migrate::replay::Replayer;
+use crate::cmd::migrate::replay::keeper::{self, Keeper};
+use crate::cmd::migrate::target::{LeaseCheck, Target};
+use crate::cmd::migrate::verify::Verified;
+use crate::cmd::migrate::{fence, finish};
+
+/// Time for which the preparation waits for the slower members to report their version.
+const MEMBER_GRACE: Duration = Duration::from_secs(2);
+/// The hold starts once a round of catching up is this short, or after this many rounds.
+const LAG_REVISIONS_MAX: i64 = 32;
+const CATCH_UP_ROUNDS_MAX: usize = 10;
+
+/// A switch that is ready for its hold.
+pub struct Attempt {
+    /// The comparison before the hold.
+    pub verified: Verified,
+    /// Keeps the old side's leases from running out while it is frozen. They would otherwise be
+    /// revoked, at revisions of its own, as soon as it starts to follow.
+    pub keeper: Keeper,
+    /// True once the freeze has been requested.
+    pub may_be_frozen: bool,
+    /// The step that is running, for the operator.
+    step: &'static str,
+    /// [`Proxy::chosen_lease_ids`] before all TTLs were compared.
+    chosen_lease_ids: u64,
+}
+
+impl Attempt {
+    /// Does everything that takes time while clients are still served.
+    pub async fn prepare(
+        proxy: &Proxy,
+        to: Side,
+        has_certificate: bool,
+        follower: &mut Follower<Replayer>,
+        feed: &mut Feed,
+    ) -> Result<Self> {
+        finish::require_data(&feed.source).await?;
+        follower.target.require_ready().await?;
+        active::require_servable(&feed.source, has_certificate).await?;
+        follower.follow_to_present(feed).await?;
+        follower.target.check_users(&feed.source).await?;
+        follower.follow_to_present(feed).await?;
+        let verified = follower.verify(feed).await?;
+
+        let members = follower.source.survey(MEMBER_GRACE).await?;
+        let is_ordered = members.iter().all(|(_, status)| streams::has_ordered_progress(&status.response.version));
+        proxy.backends[to.other()].has_ordered_progress.store(is_ordered, Ordering::Relaxed);
+        proxy.backends[to].prepare(follower.target.member()).await?;
+
+        let keeper = Keeper::start(follower.source.clone());
+        keeper::renew_all(&feed.source).await?;
+        let chosen_lease_ids = proxy.chosen_lease_ids.load(Ordering::Relaxed);
+        follower.catch_up(feed).await?;
+        follower.target.sync_leases(&feed.source, LeaseCheck::All).await?;
+        for _ in 0..CATCH_UP_ROUNDS_MAX {
+            let before = follower.target.revision();
+            follower.catch_up(feed).await?;
+            if follower.target.revision() - before <= LAG_REVISIONS_MAX {
+                break;
+            }
+        }
+        Ok(Self { verified, keeper, may_be_frozen: false, step: "", chosen_lease_ids })
+    }
+
+    /// Holds the clients' calls, freezes the active side as `owner`, and proves that the other side
+    /// has everything. The calls stay held, whatever the outcome.
+    pub async fn hold(
+        &mut self,
+        proxy: &Proxy,
+        owner: u32,
+        timeout: Duration,
+        follower: &mut Follower<Replayer>,
+        feed: &mut Feed,
+    ) -> Result<()> {
+        let steps = async {
+            self.step = "waiting for the writes in flight";
+            proxy.gate.hold_and_drain().await;
+
+            self.step = "freezing the active side";
+            self.may_be_frozen = true;
+            fence::freeze(&feed.source, owner).await?;
+
+            self.step = "copying the last revisions";
+            follower.catch_up(feed).await?;
+
+            self.step = "comparing leases and users";
+            let may_have_new_ttl = proxy.chosen_lease_ids.load(Ordering::Relaxed) != self.chosen_lease_ids;
+            let check = if may_have_new_ttl { LeaseCheck::FinalAll } else { LeaseCheck::FinalNew };
+            follower.target.sync_leases(&feed.source, check).await?;
+            follower.target.check_users(&feed.source).await?;
+
+            self.step = "comparing revisions";
+            follower.target.require_ready().await?;
+            if feed.source.revision().await? != follower.target.revision() {
+                return Err(Error::Unavailable(format!("{} took a write after the freeze", follower.source)));
+            }
+            Ok(())
+        };
+        let result = tokio::time::timeout(timeout, steps).await;
+        result.unwrap_or_else(|_| {
+            Err(Error::Unavailable(format!("--hold-timeout of {timeout:?} passed while {}", self.step)))
+        })
+    }
+}

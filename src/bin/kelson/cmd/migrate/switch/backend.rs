@@ -1,0 +1,90 @@
+//! One side as the proxy sees it: the members that get the calls, and the facts that forwarding
+//! needs about them.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use http::{HeaderMap, HeaderValue};
+use parking_lot::Mutex;
+
+use crate::cmd::grpc_proxy::upstream::Upstream;
+use crate::cmd::migrate::cluster::Cluster;
+use crate::cmd::migrate::connection::Connection;
+use crate::cmd::migrate::error::Result;
+
+/// The headers that carry a token.
+const TOKEN_HEADERS: [&str; 2] = ["token", "authorization"];
+
+/// A cluster behind the proxy.
+pub struct Backend {
+    /// The members, with failover.
+    pub upstream: Upstream,
+    /// True if every member may be asked for progress; see `streams`. Set before a switch.
+    pub has_ordered_progress: AtomicBool,
+    cluster: Cluster,
+    /// An index that the cluster's Raft log is known to have reached.
+    raft_index: AtomicU64,
+    /// The connection over which that index is read.
+    connection: Mutex<Option<Connection>>,
+}
+
+impl Backend {
+    /// Creates a backend that connects on first use.
+    pub fn new(cluster: &Cluster) -> Self {
+        Self {
+            upstream: Upstream::of(cluster.members.iter().map(|member| member.remote().clone())),
+            has_ordered_progress: AtomicBool::new(false),
+            cluster: cluster.clone(),
+            raft_index: AtomicU64::new(0),
+            connection: Mutex::default(),
+        }
+    }
+
+    /// Reads with the token of `login` over the connection that the clients' calls will take. Its
+    /// member is then known to be reachable and up to date. Fails over if it is not.
+    pub async fn prepare(&self, login: &Connection) -> Result<()> {
+        // The cluster may have been restored since it was last active.
+        self.raft_index.store(0, Ordering::Relaxed);
+        *self.connection.lock() = Some(login.clone());
+        let mut attempts = self.cluster.members.len();
+        loop {
+            let (member, position) = self.upstream.member();
+            let mut connection = login.clone();
+            connection.member = self.cluster.members[position % self.cluster.members.len()].clone();
+            connection.session.channel = member.channel();
+            let Err(error) = connection.revision().await else { return Ok(()) };
+            self.upstream.fail_over(position);
+            attempts -= 1;
+            if attempts == 0 {
+                return Err(error);
+            }
+        }
+    }
+
+    /// Makes the cluster reject a token of the other side at once, so that its client logs in again.
+    ///
+    /// A simple token ends with a Raft index, and etcd waits until its own log reaches that index
+    /// before it looks the token up.
+    pub async fn defuse_foreign_token(&self, headers: &mut HeaderMap) {
+        for name in TOKEN_HEADERS {
+            let index = headers.get(name).and_then(|token| token.to_str().ok()?.split_once('.')?.1.parse().ok());
+            let Some(index): Option<u64> = index else { continue };
+            if index > self.raft_index.load(Ordering::Relaxed)
+                && self.read_raft_index().await.is_ok_and(|reached| index > reached)
+            {
+                headers.insert(name, HeaderValue::from_static("foreign.1"));
+            }
+        }
+    }
+
+    async fn read_raft_index(&self) -> Result<u64> {
+        let kept = self.connection.lock().clone();
+        let connection = match kept {
+            Some(kept) if kept.revision().await.is_ok() => kept,
+            _ => self.cluster.connect().await?,
+        };
+        let index = connection.status().await?.response.raft_index;
+        *self.connection.lock() = Some(connection);
+        self.raft_index.fetch_max(index, Ordering::Relaxed);
+        Ok(index)
+    }
+}

@@ -1,0 +1,112 @@
+//! Tests of `kelson migrate --to` as a trial and as a switch, and the set-up that they share.
+//!
+//! The source is kelson, and also etcd if it is installed; see `stores::peers`.
+
+mod switch;
+mod trial;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+
+use kelson::proto::etcdserverpb as pb;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tonic::Status;
+
+use crate::common::until;
+use crate::port::free_url;
+use crate::stores::{Client, KELSON, Member, Scratch, peers, spawn, text};
+
+const FAST_HASHES: &[&str] = &["--bcrypt-cost=4"];
+const ROOT: &[&str] = &["--user", "root:secret"];
+
+fn source_programs() -> Vec<PathBuf> {
+    [Some(PathBuf::from(KELSON)), peers().map(|peers| peers.join("etcd"))].into_iter().flatten().collect()
+}
+
+/// Starts a source that holds one key.
+async fn start_source(program: &Path, scratch: &Scratch) -> Member {
+    let source = Member::start_with(program, &scratch.path("source"), None, None, FAST_HASHES).await;
+    source.client().await.put("/first", b"1", 0).await;
+    source
+}
+
+/// Starts a kelson member from a snapshot of `source`, restored with `flags`.
+async fn start_target(source: &Member, scratch: &Scratch, flags: &[&str]) -> Member {
+    let file = scratch.path("snapshot.db");
+    let dir = scratch.path("target");
+    text(KELSON, &[&["snapshot", "save", &file, "--endpoints", &source.url], ROOT].concat());
+    text(KELSON, &[&["snapshot", "restore", &file, "--data-dir", &dir], flags].concat());
+    Member::start_with(KELSON, &dir, None, None, FAST_HASHES).await
+}
+
+async fn try_put(client: &Client, key: &str) -> Result<i64, Status> {
+    let put = pb::PutRequest { key: key.to_owned().into(), ..Default::default() };
+    Ok(client.kv().put(put).await?.into_inner().header.unwrap().revision)
+}
+
+async fn grant(client: &Client, id: i64, ttl: i64) {
+    client.lease().lease_grant(pb::LeaseGrantRequest { id, ttl }).await.unwrap();
+}
+
+async fn compact(client: &Client, revision: i64) {
+    client.kv().compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
+}
+
+async fn key_count(client: &Client) -> i64 {
+    client.all_at(0).await.unwrap().count
+}
+
+/// A running `kelson migrate`, killed on drop.
+struct Migration {
+    child: Child,
+    log_path: String,
+    metrics_url: String,
+}
+
+impl Drop for Migration {
+    fn drop(&mut self) {
+        self.child.kill().unwrap();
+        self.child.wait().unwrap();
+        println!("{}", self.log());
+    }
+}
+
+impl Migration {
+    fn start(scratch: &Scratch, from: &str, to: &str, flags: &[&str]) -> Self {
+        let log_path = scratch.path("migrate.log");
+        let metrics_url = free_url();
+        let mut command = Command::new(KELSON);
+        command.args(["migrate", "--from", from, "--to", to, "--verify-interval=1s"]).args(flags);
+        command.args(["--listen-metrics-urls", &metrics_url]).stderr(fs::File::create(&log_path).unwrap());
+        Self { child: spawn(&mut command), log_path, metrics_url }
+    }
+
+    fn log(&self) -> String {
+        fs::read_to_string(&self.log_path).unwrap()
+    }
+
+    async fn logs(&self, text: &str) {
+        until(text, || async { self.log().contains(text) }).await;
+    }
+
+    async fn metric(&self, name: &str) -> Option<i64> {
+        let mut stream = TcpStream::connect(self.metrics_url.strip_prefix("http://")?).await.ok()?;
+        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.ok()?;
+        let mut page = String::new();
+        stream.read_to_string(&mut page).await.ok()?;
+        page.lines().find_map(|line| line.strip_prefix(&format!("kelson_standby_{name} "))?.parse().ok())
+    }
+
+    async fn verifies(&self, revision: i64) {
+        until("a verified copy", || async { self.metric("verified_revision").await >= Some(revision) }).await;
+    }
+
+    /// Waits for the process to fail, and returns its log.
+    async fn failure(mut self) -> String {
+        until("the exit", || std::future::ready(self.child.try_wait().unwrap().is_some())).await;
+        assert!(!self.child.wait().unwrap().success());
+        self.log()
+    }
+}

@@ -1,0 +1,141 @@
+//! A trial keeps its target equal to the source, and never claims more than it has checked.
+
+use futures_util::future::join_all;
+use kelson::internal::api::grpc::authn::REPLICA;
+
+use super::*;
+use crate::stores::refusal;
+
+#[tokio::test]
+async fn trial_follows_compactions_and_appends_nothing_to_the_source() {
+    for program in source_programs() {
+        let scratch = Scratch::new();
+        let source = start_source(&program, &scratch).await;
+        let target = start_target(&source, &scratch, &[]).await;
+        let client = source.client().await;
+        let copy = target.client().await;
+        let with_dead_member = |member: &Member| format!("{},{}", free_url(), member.url);
+        let start = || Migration::start(&scratch, &with_dead_member(&source), &with_dead_member(&target), &[]);
+        let migration = start();
+        let compacted = client.put("/first", b"2", 0).await;
+        migration.verifies(compacted).await;
+        compact(&client, compacted).await;
+        let last = client.put("/first", b"3", 0).await;
+        migration.verifies(last).await;
+        assert!(copy.all_at(compacted - 1).await.unwrap_err().message().contains("compacted"));
+        assert!(
+            migration.metric("size_bytes").await > Some(0) && migration.metric("source_size_bytes").await > Some(0)
+        );
+        assert!(try_put(&copy, "/other").await.unwrap_err().message().contains("read-only replica"));
+
+        drop(migration);
+        let raft_index = async || client.maintenance().status(pb::StatusRequest {}).await.unwrap().get_ref().raft_index;
+        let before = raft_index().await;
+        start().verifies(last).await;
+        assert_eq!(raft_index().await, before);
+    }
+}
+
+#[tokio::test]
+async fn replica_keeps_its_leases_until_the_migration_ends() {
+    let scratch = Scratch::new();
+    let source = start_source(Path::new(KELSON), &scratch).await;
+    let client = source.client().await;
+    let target = start_target(&source, &scratch, &["--replica"]).await;
+    let copy = target.client().await;
+    copy.lease().lease_grant(as_replicator(pb::LeaseGrantRequest { id: 7, ttl: 2 })).await.unwrap();
+    copy.kv()
+        .put(as_replicator(pb::PutRequest { key: "/leased".into(), lease: 7, ..Default::default() }))
+        .await
+        .unwrap();
+    target.stop();
+    let target = Member::start(KELSON, &scratch.path("target"), None).await;
+    let copy = target.client().await;
+
+    // A longer lease on the source shows when the replica's would have expired.
+    grant(&client, 8, 4).await;
+    client.put("/timer", b"", 8).await;
+    until("the expiry on the source", || async { key_count(&client).await == 1 }).await;
+    assert_eq!(key_count(&copy).await, 2);
+
+    let waiting = Migration::start(&scratch, &free_url(), &target.url, &[]);
+    waiting.logs("retrying").await;
+    assert!(text(KELSON, &["migrate", "--from", &target.url, "--unfreeze"]).contains("replica mode"));
+    until("the expiry on the target", || async { key_count(&copy).await == 1 }).await;
+}
+
+fn as_replicator<T>(message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.metadata_mut().insert(REPLICA, "true".parse().unwrap());
+    request
+}
+
+/// The last revisions agree, so only a comparison of the whole store finds the difference.
+#[tokio::test]
+async fn older_difference_is_reported_with_its_key() {
+    let scratch = Scratch::new();
+    let source = start_source(Path::new(KELSON), &scratch).await;
+    let target = start_target(&source, &scratch, &["--replica"]).await;
+    for (key, on_target) in [("/differs", "other"), ("/agrees", "same")] {
+        source.client().await.put(key, b"same", 0).await;
+        let put = pb::PutRequest { key: key.into(), value: on_target.into(), ..Default::default() };
+        target.client().await.kv().put(as_replicator(put)).await.unwrap();
+    }
+    let log = Migration::start(&scratch, &source.url, &target.url, &[]).failure().await;
+    assert!(log.contains("key /differs differs"), "{log}");
+}
+
+#[tokio::test]
+async fn revisions_beyond_the_request_limit_are_replayed() {
+    let scratch = Scratch::new();
+    let source = start_source(Path::new(KELSON), &scratch).await;
+    let client = source.client().await;
+    grant(&client, 7, 900).await;
+    // Every other key is leased. Each half has 2.4 MB of keys.
+    let keys: Vec<_> = (0..600).map(|number| (format!("/big/{number:08000}"), number % 2 * 7)).collect();
+    join_all(keys.iter().map(|(key, lease)| client.put(key, b"", *lease))).await;
+    let target = start_target(&source, &scratch, &[]).await;
+    client.lease().lease_revoke(pb::LeaseRevokeRequest { id: 7 }).await.unwrap();
+    client.delete("/big/", "/big0").await;
+    let last = client.put("/largest", &vec![0; (3 << 19) - 40], 0).await;
+    let summary = text(KELSON, &["migrate", "--from", &source.url, "--to", &target.url, "--finish"]);
+    assert!(summary.contains(&format!("revision {last}, with the same hash")), "{summary}");
+    assert!(summary.contains("warning: the source is not frozen"), "{summary}");
+}
+
+#[tokio::test]
+async fn mistaken_addresses_change_nothing() {
+    let scratch = Scratch::new();
+    let alias = free_url();
+    let source = Member::start_with(KELSON, &scratch.path("source"), None, Some(&alias), FAST_HASHES).await;
+    let client = source.client().await;
+    let finish = [&["migrate", "--finish", "--fence"], ROOT].concat();
+    let refuses = |flags: &[&str], reason: &str| {
+        let error = refusal(&[&finish, flags].concat());
+        assert!(error.contains(reason), "{error}");
+    };
+    refuses(&["--from", &source.url, "--data-dir", &scratch.path("empty")], "nothing to migrate");
+    refuses(&["--without-source", "--data-dir", &scratch.path("mistyped")], "has received no data");
+    client.put("/first", b"1", 0).await;
+    refuses(&["--from", &source.url, "--to", &alias], "members of the same cluster");
+    let target = start_target(&source, &scratch, &["--replica"]).await;
+    refuses(&["--from", &target.url, "--to", &source.url], "are not exchanged");
+    let last = client.put("/still", b"writable", 0).await;
+
+    // A service manager may restart the trial after the migration has finished.
+    text(KELSON, &[&finish[..], &["--from", &source.url, "--to", &target.url]].concat());
+    let log = Migration::start(&scratch, &source.url, &target.url, ROOT).failure().await;
+    assert!(log.contains("has ended"), "{log}");
+    assert_eq!(target.client().await.put("/after", b"", 0).await, last + 1);
+}
+
+#[tokio::test]
+async fn snapshot_of_a_frozen_source_restores_without_the_freeze() {
+    let scratch = Scratch::new();
+    let source = start_source(Path::new(KELSON), &scratch).await;
+    text(KELSON, &["ctl", "--endpoints", &source.url, "user", "add", "alice:hers"]);
+    text(KELSON, &["migrate", "--from", &source.url, "--data-dir", &scratch.path("copy"), "--finish", "--fence"]);
+    assert!(try_put(&source.client().await, "/late").await.unwrap_err().message().contains("corrupt cluster"));
+    let restored = start_target(&source, &scratch, &[]).await;
+    assert_eq!(restored.client().await.put("/after", b"", 0).await, 3);
+}
