@@ -75,6 +75,7 @@ async fn backups_of_an_etcd_3_5_script_can_be_restored() {
     member.start(&cluster, "new");
     member.ready().await;
     member.client().put("a", "1").await;
+    succeed(root, &format!("ETCDCTL_API=2 etcdctl --endpoints {} get a", member.client_url));
     succeed(root, &format!("ETCDCTL_API=2 etcdctl backup -data-dir {data} --backup-dir saved"));
     succeed(root, &format!("ETCDCTL_API=3 etcdctl --endpoints {} snapshot save saved/db", member.client_url));
     fail(root, &format!("etcdutl backup --data-dir {data} --backup-dir copy"), "use etcdctl snapshot save");
@@ -104,7 +105,7 @@ async fn backups_of_an_etcd_3_5_script_can_be_restored() {
 #[test]
 fn commands_that_cannot_do_their_work_fail_with_the_reason() {
     let tools = ours();
-    for command in ["get /a", "ls /", "auth enable", "--ca-file ca cluster-health"] {
+    for command in ["ls /", "--ca-file ca cluster-health"] {
         fail(tools.path(), &format!("ETCDCTL_API=2 etcdctl --endpoints unix://none {command}"), "the v2 API");
     }
     succeed(tools.path(), "ETCDCTL_API=2 etcdctl version");

@@ -7,7 +7,6 @@ use std::process::ExitCode;
 use kelson::internal::storage::etcd_snapshot::{Error, SnapshotReader};
 
 use crate::args::{self, Command, ExitError, Matches, resolve, switch, text};
-use crate::console::print_error;
 use crate::etcdutl;
 
 /// The `snapshot status` command.
@@ -33,21 +32,14 @@ const NO_V2_DATA: &str = "kelson cannot convert v2 keys: run this command with e
 /// The part of the v2 mode that does not use the v2 API.
 const V2_ROOT: Command = Command { name: "etcdctl", commands: &[&etcdutl::legacy::V2_BACKUP], ..Command::EMPTY };
 
-/// Commands that both modes have, with different data or output. Their v3 forms would report a v2
-/// key as absent, or change the authentication of v3 clients.
-const AMBIGUOUS_COMMANDS: [&str; 6] = ["auth", "get", "member", "role", "user", "watch"];
-
-/// Runs a command line under `ETCDCTL_API=2`. A command that only the v3 mode has ignores the
-/// variable, as in etcdctl 3.7.
+/// Runs a command line under `ETCDCTL_API=2`. A v3 command runs as it does in etcdctl 3.7, with a
+/// warning, because some have the name of a v2 command but other data or output.
 pub fn run_v2(args: Vec<OsString>) -> ExitCode {
-    let command = |root: &'static Command| Some(resolve::find(root, args.clone()).ok()?.0.get(1)?.name);
-    if command(&V2_ROOT).is_some() {
+    if resolve::find(&V2_ROOT, args.clone()).is_ok_and(|(path, _)| path.len() > 1) {
         return args::run(&V2_ROOT, args.into_iter().map(with_two_dashes).collect());
     }
-    if command(&super::ROOT).is_some_and(|name| !AMBIGUOUS_COMMANDS.contains(&name)) {
-        return args::run(&super::ROOT, args);
-    }
-    print_error("Error: ETCDCTL_API=2 selects the v2 API, which kelson does not have: unset it and use the v3 commands")
+    args::print_stderr("Warning: ETCDCTL_API=2 selects the v2 API, which kelson does not have; using the v3 commands");
+    args::run(&super::ROOT, args)
 }
 
 /// Rewrites `-name` to `--name`, because the v2 mode accepts both.
