@@ -283,11 +283,13 @@ impl Source {
         let Some(cause) = status.source() else {
             return format!("{endpoint} rejected the request: {}", status.message());
         };
+        let cause = root_cause(cause);
         let advice = match self.remote.is_tls() {
+            _ if cause.starts_with("Connection refused") => "check that a member is running at this address",
             true => "if the member requires a client certificate, pass --cert and --key",
             false => "if the member uses TLS, prefix the address with https:// and pass --cacert, --cert and --key",
         };
-        format!("{endpoint} is not responding ({}): {advice}", root_cause(cause))
+        format!("{endpoint} is not responding ({cause}): {advice}")
     }
 }
 

@@ -10,10 +10,6 @@ use super::target::{LeaseCheck, Target};
 use super::verify::Verified;
 use crate::args::print_stderr;
 
-/// Maximum lag, in revisions, at which the source is frozen. Under continuous writes the lag never
-/// reaches zero.
-const LAG_REVISIONS_MAX: i64 = 10_000;
-
 /// A target that has everything.
 pub struct Finished {
     /// The final comparison.
@@ -46,11 +42,12 @@ async fn finish_frozen<T: Target>(
     if Access::read(&feed.source).await?.allows_lockout() {
         fence::root_password(&feed.source)?;
     }
+    follower.follow_to_present(feed).await?;
     follower.target.check_users(&feed.source).await?;
-    while feed.source.revision().await? - follower.target.revision() > LAG_REVISIONS_MAX {
-        follower.follow_to_present(feed).await?;
+    if !*may_be_frozen {
+        follower.verify(feed).await?;
+        follower.minimize_lag(feed).await?;
     }
-    follower.catch_up(feed).await?;
 
     let hint = fence::removal_hint(&follower.source);
     if !std::mem::replace(may_be_frozen, true) {

@@ -25,7 +25,8 @@ pub const RETRY_DELAY: Duration = Duration::from_millis(500);
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between polls of the source's revision and compacted revision.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Bytes of watch events after which they are applied, even if more are ready.
+/// Limits after which watch events are applied, even if more are ready. Polls wait for a batch.
+const BATCH_EVENTS_MAX: usize = 2000;
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
 /// Limits how often something is done.
@@ -83,12 +84,14 @@ impl Feed {
     /// Waits for work. Cancelling this call loses nothing.
     pub async fn next(&mut self) -> Work {
         tokio::select! {
-            response = self.watch.next() => Work::Response(response),
-            _ = self.poll_timer.tick() => Work::Poll,
+            // The watch is always ready while the target lags, so it comes last.
+            biased;
             Some(result) = OptionFuture::from(self.comparison.as_mut()) => {
                 self.comparison = None;
                 Work::Compared(result.unwrap_or_else(|error| Err(Error::Fatal(format!("cannot compare: {error}")))))
             }
+            _ = self.poll_timer.tick() => Work::Poll,
+            response = self.watch.next() => Work::Response(response),
         }
     }
 }
@@ -194,7 +197,12 @@ impl<T: Target> Follower<T> {
     pub async fn handle(&mut self, feed: &mut Feed, work: Work) -> Result<()> {
         match work {
             Work::Response(response) => self.apply(feed, response).await,
-            Work::Poll => self.poll(feed).await,
+            Work::Poll => {
+                self.poll(feed).await?;
+                // Slow polls must leave time for the watch.
+                feed.poll_timer.reset();
+                Ok(())
+            }
             Work::Compared(result) => {
                 let Some(verified) = result? else { return Ok(()) };
                 self.owes_comparison = false;
@@ -211,8 +219,8 @@ impl<T: Target> Follower<T> {
         }
     }
 
-    /// Applies every revision that the source has now. It starts no comparison, so it is quick
-    /// enough to run while clients wait.
+    /// Applies every revision and compaction that the source has now. It starts no comparison, so it
+    /// is quick enough to run while clients wait.
     pub async fn catch_up(&mut self, feed: &mut Feed) -> Result<()> {
         let goal = self.source_revision(feed).await?;
         while self.target.revision() < goal {
@@ -222,7 +230,25 @@ impl<T: Target> Follower<T> {
                 Err(_) => self.source_revision(feed).await.map(drop)?,
             }
         }
+        if feed.comparison.is_none() {
+            self.follow_compaction(feed).await?;
+        }
         Ok(())
+    }
+
+    /// Catches up repeatedly, so that little is left to copy once clients wait. Under continuous
+    /// writes the lag never reaches zero, so it stops when the rounds no longer get shorter.
+    pub async fn minimize_lag(&mut self, feed: &mut Feed) -> Result<()> {
+        let mut previous = i64::MAX;
+        loop {
+            let before = self.target.revision();
+            self.catch_up(feed).await?;
+            let copied = self.target.revision() - before;
+            if copied == 0 || copied >= previous {
+                return Ok(());
+            }
+            previous = copied;
+        }
     }
 
     /// Follows the source until the target has every revision that the source has now.
@@ -279,7 +305,8 @@ impl<T: Target> Follower<T> {
                 Ok(response) => {
                     bytes += bytes_of(&response.events);
                     events.extend(response.events);
-                    next = if bytes < BATCH_BYTES_MAX { feed.watch.next().now_or_never() } else { None };
+                    let is_full = bytes >= BATCH_BYTES_MAX || events.len() >= BATCH_EVENTS_MAX;
+                    next = if !is_full { feed.watch.next().now_or_never() } else { None };
                 }
             }
         }

@@ -16,9 +16,6 @@ use crate::cmd::migrate::{fence, finish};
 
 /// Time for which the preparation waits for the slower members to report their version.
 const MEMBER_GRACE: Duration = Duration::from_secs(2);
-/// The hold starts once a round of catching up is this short, or after this many rounds.
-const LAG_REVISIONS_MAX: i64 = 32;
-const CATCH_UP_ROUNDS_MAX: usize = 10;
 
 /// A switch that is ready for its hold.
 pub struct Attempt {
@@ -62,13 +59,7 @@ impl Attempt {
         let chosen_lease_ids = proxy.chosen_lease_ids.load(Ordering::Relaxed);
         follower.catch_up(feed).await?;
         follower.target.sync_leases(&feed.source, LeaseCheck::All).await?;
-        for _ in 0..CATCH_UP_ROUNDS_MAX {
-            let before = follower.target.revision();
-            follower.catch_up(feed).await?;
-            if follower.target.revision() - before <= LAG_REVISIONS_MAX {
-                break;
-            }
-        }
+        follower.minimize_lag(feed).await?;
         Ok(Self { verified, keeper, may_be_frozen: false, step: "", chosen_lease_ids })
     }
 
