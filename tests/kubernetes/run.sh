@@ -13,6 +13,9 @@
 #        tests/kubernetes/run.sh move [--quick] [--pods N] [--keep DIR]
 # moves a running control plane from etcd to kelson, back, and to kelson again, under load and with processes killed on the way.
 #
+#        tests/kubernetes/run.sh switch [--megabytes N] [--hold-timeout TIME] [--keep DIR]
+# switches two API servers from etcd to kelson and back, twice, through `kelson migrate --listen-addr`.
+#
 #        tests/kubernetes/run.sh memory [--seconds N] [--json FILE] [--keep DIR]
 # says how much memory kelson takes, and etcd, a minute after a control plane with three nodes has started on it.
 #
@@ -53,7 +56,7 @@ for program in kube-apiserver kube-controller-manager kube-scheduler; do
 done
 export PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
 scenario=scenario
-if [ "${1:-}" = move ] || [ "${1:-}" = memory ] || [ "${1:-}" = soak ] || [ "${1:-}" = heal ] || [ "${1:-}" = undo ]; then
+if [ "${1:-}" = move ] || [ "${1:-}" = memory ] || [ "${1:-}" = soak ] || [ "${1:-}" = heal ] || [ "${1:-}" = undo ] || [ "${1:-}" = switch ]; then
   scenario=$1
   shift
 fi

@@ -236,6 +236,12 @@ SUITES = (
         quick=kubernetes("move --quick --pods 10"),
     ),
     Suite(
+        "kubernetes-switch", "compatibility",
+        "API servers switch from etcd and back without a failed call, a lost event or a relist.",
+        formats.CHECKS, (*CONTROL_PLANE, tools.ETCD),
+        full=kubernetes("switch"),
+    ),
+    Suite(
         "kubernetes", "compatibility",
         "The control plane survives the kill of its only member, and its caches match the store.",
         formats.COUNTED_CHECKS, CONTROL_PLANE,
