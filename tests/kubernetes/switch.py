@@ -149,6 +149,8 @@ class Load:
 
 
 def total(planes: list[Plane], metric: str) -> float:
+    for plane in planes:
+        plane.api.forget_connection()  # the server closes idle ones
     lines = [line for plane in planes for line in plane.api.raw("GET", "/metrics").decode().splitlines()]
     return sum(float(line.split()[-1]) for line in lines if line.startswith(metric + "{"))
 
