@@ -289,7 +289,7 @@ pub(crate) fn read_file(config: &Config, source: &Source) -> Result<(Store, LogI
 
 /// Runs `action` on a possibly encrypted snapshot file while its hash is verified. On a mismatch,
 /// the result of `action` is discarded.
-fn with_verified_file<T>(
+pub(crate) fn with_verified_file<T>(
     config: &Config,
     source: &Source,
     action: impl FnOnce(&SnapshotReader) -> Result<T, Error>,

@@ -18,8 +18,9 @@ use crate::config::{Config, Encryption};
 use crate::persist::applied_state::AppliedState;
 use crate::persist::raft_types::{LogId, log_id};
 use crate::persist::snapshot::StateView;
+use crate::persist::snapshot::bbolt::read_kelson_bucket;
 use crate::proto::etcdserverpb as pb;
-use crate::state::Store;
+use crate::state::{Command, Store};
 use crate::storage::data_dir::{DataDir, ETCD_DB, ETCD_WAL};
 use crate::storage::etcd_snapshot::Member;
 use crate::storage::etcd_wal::{self, ConfState, HardState, Snapshot};
@@ -75,7 +76,7 @@ pub fn export(
             let state = member.replay()?.state;
             (state.store, state.applied_state.log_id.unwrap_or(log_id(FIRST_TERM, 0)))
         }
-        None => restore::read_file(config, source).map_err(|error| error.to_string())?,
+        None => read_snapshot(config, source).map_err(|error| error.to_string())?,
     };
     let summary = ExportSummary {
         data_dir: data_dir.clone(),
@@ -92,6 +93,20 @@ pub fn export(
         format!("cannot finish writing {} ({reason}): remove it before you try again", data_dir.display())
     })?;
     Ok(summary)
+}
+
+/// Loads a snapshot file. Unlike a restore, it keeps a downgrade, which selects the format for etcd.
+fn read_snapshot(config: &Config, source: &Source) -> Result<(Store, LogId), restore::Error> {
+    restore::with_verified_file(config, source, |file| {
+        let (store, applied) = restore::read(file, source)?;
+        // etcd's files have no kelson bucket, or a stale one.
+        let downgrade = read_kelson_bucket(file).ok().and_then(|(_, meta)| meta.downgrade);
+        let storage_version = file.meta()?.storage_version;
+        if let Some(target_version) = downgrade.filter(|version| *version == storage_version) {
+            store.apply(&Command::Downgrade(pb::DowngradeInfo { enabled: true, target_version }));
+        }
+        Ok((store, applied))
+    })
 }
 
 fn open_member(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Result<StoppedMember, String> {
