@@ -108,7 +108,7 @@ fn commands_that_cannot_do_their_work_fail_with_the_reason() {
     for command in ["ls /", "--ca-file ca cluster-health"] {
         fail(tools.path(), &format!("ETCDCTL_API=2 etcdctl --endpoints unix://none {command}"), "the v2 API");
     }
-    succeed(tools.path(), "ETCDCTL_API=2 etcdctl version");
+    succeed(tools.path(), "ETCDCTL_API=2 etcdctl version && ETCDCTL_API=2 etcdctl --version");
     for (line, reason) in [
         ("ETCDCTL_API=2 etcdctl backup --data-dir typo --backup-dir b", "not a kelson data directory"),
         ("etcdutl check v2store --data-dir typo", "not a kelson data directory"),

@@ -38,6 +38,9 @@ pub fn run_v2(args: Vec<OsString>) -> ExitCode {
     if resolve::find(&V2_ROOT, args.clone()).is_ok_and(|(path, _)| path.len() > 1) {
         return args::run(&V2_ROOT, args.into_iter().map(with_two_dashes).collect());
     }
+    if args == ["--version"] || args == ["-v"] {
+        return args::run(&super::ROOT, vec!["version".into()]);
+    }
     args::print_stderr("Warning: ETCDCTL_API=2 selects the v2 API, which kelson does not have; using the v3 commands");
     args::run(&super::ROOT, args)
 }
