@@ -48,7 +48,7 @@ COMMANDS: dict[str, dict[str, Section]] = {
     "churn": {"compressible": pods.compressible, "incompressible": pods.incompressible},
     "history": {"history": pods.history},
     "restart": {"crashes": large.crashes},
-    "recovery": {"snapshots": storage.large_snapshots, "live-migration": migration.live},
+    "recovery": {"snapshots": storage.large_snapshots, "live-migration": migration.live, "trial": migration.replica},
     "embedded": {"calls": embedded.calls},
     "siege": {"each": siege.each, "together": siege.together, "one-core": siege.one_core},
     "soak": {"soak": soak.run},

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from .. import binaries, host
 from ..cluster import REQUEST_ERRORS, Member, encode, form
-from ..results import CPU, RATE, TIME, Samples
+from ..results import CPU, MEMORY, RATE, TIME, Samples
 from ..trial import Trial
 
 IMPORT_SECONDS = 2
@@ -89,3 +89,37 @@ def live(trial: Trial) -> Samples:
             follower.terminate()
             follower.communicate(timeout=source.timeout_seconds)
         yield TIME, "`kelson migrate --finish`", host.timed(lambda: host.run(*command, "--finish"))
+
+
+def replica(trial: Trial) -> Samples:
+    """Follows a busy etcd into three kelson members. The store grows in each of two rounds."""
+    if trial.server == "etcd":
+        return
+    keys = trial.scaled(100_000)
+    snapshot = trial.directory / "replica.db"
+    with trial.members(1) as (source,), trial.members(3) as targets:
+        source.binary = binaries.etcd()
+        source.start()
+        host.run(trial.binary, "snapshot", "save", snapshot, f"--endpoints={source.endpoint}")
+        for member in targets:
+            member.initial_cluster = targets
+            host.run(trial.binary, "snapshot", "restore", snapshot, "--replica", *member.identity_flags())
+            member.launch()
+        targets[0].wait(targets[0].revision)
+
+        def catch_up() -> None:
+            targets[0].wait(lambda: targets[0].revision() >= source.revision())
+
+        endpoints = ",".join(member.endpoint for member in targets)
+        command = [trial.binary, "migrate", f"--from={source.endpoint}", f"--to={endpoints}"]
+        puts = f"put --keys {keys} --value-bytes 1024 --clients 100 --rate {trial.scaled(1000)} --warm-up 0"
+        with host.background(*command) as follower:
+            for size in (keys // 10, keys):
+                trial.fill(source, size, "--value-bytes 1024")
+                catch_up()
+                report = trial.load(source, f"{puts} --seconds {LIVE_PERIODS * trial.options.seconds}")
+                yield TIME, f"Last put until the replica has it, {size:,} keys", host.timed(catch_up)
+                yield RATE, f"Puts at etcd, {size:,} keys", report["operations_per_second"]
+                yield MEMORY, f"`kelson migrate`, {size:,} keys", host.memory_mb(follower.pid)
+        # This fails unless both sides agree.
+        host.run(*command, "--finish")
