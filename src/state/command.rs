@@ -12,7 +12,8 @@
 //! payload := auth_revision:u64le  name_bytes:u32le  name  kind:u8  payload
 //! ```
 //!
-//! An empty name denotes the cluster itself or, with auth revision 1, the replicator.
+//! An empty name denotes the cluster itself if the auth revision is 0. Otherwise it denotes the
+//! replicator, and the field holds its `at_revision` plus one.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
@@ -71,8 +72,6 @@ pub enum Command {
 }
 
 const WITH_CALLER: u8 = 11;
-/// The auth revision that tells [`Caller::Replicator`] from [`Caller::Cluster`].
-const REPLICATOR_REVISION: u64 = 1;
 /// The size of the auth revision and name length that precede the caller's name.
 const CALLER_HEADER_BYTES: usize = 8 + 4;
 
@@ -158,7 +157,10 @@ impl Command {
             Self::SetReplica(m) => m.encode_raw(out),
             Self::WithCaller(command) => {
                 let (caller, command) = &**command;
-                out.put_u64_le(if *caller == Caller::Replicator { REPLICATOR_REVISION } else { caller.revision() });
+                out.put_u64_le(match caller {
+                    Caller::Replicator { at_revision } => at_revision.saturating_add(1),
+                    caller => caller.revision(),
+                });
                 out.put_u32_le(u32::try_from(caller.name().len()).expect("the name is bounded by the request size"));
                 out.put_slice(caller.name().as_bytes());
                 out.put_u8(command.kind_and_len().0);
@@ -268,7 +270,8 @@ impl Command {
         match payload.get_u8() {
             WITH_CALLER => Err(DecodeError::Kind(WITH_CALLER)),
             kind => {
-                let nameless = if revision == REPLICATOR_REVISION { Caller::Replicator } else { Caller::Cluster };
+                let nameless =
+                    revision.checked_sub(1).map_or(Caller::Cluster, |at_revision| Caller::Replicator { at_revision });
                 let caller = Caller::user(name.into(), revision).unwrap_or(nameless);
                 Ok(Self::WithCaller(Box::new((caller, Self::decode(kind, payload)?))))
             }

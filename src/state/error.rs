@@ -32,6 +32,9 @@ pub enum Error {
     /// The command is the replicator's, and the cluster is not in replica mode.
     #[error("this cluster is not a replica")]
     NotReplica,
+    /// The replicator's command is meant for another revision.
+    #[error("the replicated write is out of order")]
+    OutOfOrder,
     /// A transaction's ranges return more keys in total than a member buffers for one response.
     #[error("the ranges in this transaction return too many keys in total; request fewer keys")]
     ResponseTooLarge,

@@ -4,6 +4,9 @@
 //! keys, leases and history, and no lease expires. The rule is enforced when a command is applied,
 //! so it also holds for proposals that are in flight when the mode changes. Users, alarms and
 //! members stay under the operator's control.
+//!
+//! The replicator names the revision that each write follows. A write that is early or repeated,
+//! or that a second replicator has already made, therefore has no effect.
 
 use super::auth::Caller;
 use super::command::{ApplyResult, Command, Effects, LeaseChange, Response};
@@ -27,9 +30,12 @@ impl Store {
                 | Command::LeaseGrant(_)
                 | Command::LeaseRevoke(_)
         );
-        match (self.is_replica(), matches!(caller, Some(Caller::Replicator))) {
-            (true, false) if changes_data => Err(Error::Replica),
-            (false, true) => Err(Error::NotReplica),
+        let data = self.data.read();
+        match caller {
+            Some(Caller::Replicator { .. }) if !data.is_replica => Err(Error::NotReplica),
+            Some(Caller::Replicator { at_revision }) if [0, data.revision as u64].contains(at_revision) => Ok(()),
+            Some(Caller::Replicator { .. }) => Err(Error::OutOfOrder),
+            _ if data.is_replica && changes_data => Err(Error::Replica),
             _ => Ok(()),
         }
     }
@@ -54,9 +60,11 @@ mod tests {
 
     /// Entry format 3, which every later release must read: the start of replica mode, and the
     /// replicator's grant of lease 7.
-    const BATCH: &[u8] = b"\x01\x02\0\0\0\x0d\x08\x01\x11\0\0\0\x0b\x01\0\0\0\0\0\0\0\0\0\0\0\x05\x08\x09\x10\x07";
+    const BATCH: &[u8] = b"\x01\x02\0\0\0\x0d\x08\x01\x11\0\0\0\x0b\x02\0\0\0\0\0\0\0\0\0\0\0\x05\x08\x09\x10\x07";
     /// Metadata format 3, after that batch.
     const META: &[u8] = b"\x08\x03\x10\x01\x22\x04\x08\x07\x10\x09\x48\x01";
+
+    const REPLICATOR: Caller = Caller::Replicator { at_revision: 1 };
 
     fn by(caller: Caller, command: &Command) -> Command {
         Command::WithCaller(Box::new((caller, command.clone())))
@@ -75,7 +83,7 @@ mod tests {
         let mut batch = BytesMut::new();
         Command::begin_batch(&mut batch);
         Command::SetReplica(true).encode(&mut batch);
-        by(Caller::Replicator, &Command::LeaseGrant(pb::LeaseGrantRequest { id: 7, ttl: 9 })).encode(&mut batch);
+        by(REPLICATOR, &Command::LeaseGrant(pb::LeaseGrantRequest { id: 7, ttl: 9 })).encode(&mut batch);
         assert_eq!(batch, BATCH);
         assert_eq!(replica().meta(), Meta::decode(META).unwrap());
     }
@@ -88,11 +96,12 @@ mod tests {
         for command in [&put, &expiry] {
             assert_eq!(store.apply(command).0.response, Err(Error::Replica));
         }
-        assert_eq!(store.apply(&by(Caller::Replicator, &put)).0.revision, 2);
+        assert_eq!(store.apply(&by(REPLICATOR, &put)).0.revision, 2);
+        assert_eq!(store.apply(&by(REPLICATOR, &put)).0.response, Err(Error::OutOfOrder));
 
         let (_, effects) = store.apply(&Command::SetReplica(false));
         assert_eq!(effects.lease, Some(LeaseChange::Replaced { leases: vec![(7, 9)] }));
-        assert_eq!(store.apply(&by(Caller::Replicator, &put)).0.response, Err(Error::NotReplica));
+        assert_eq!(store.apply(&by(REPLICATOR, &put)).0.response, Err(Error::NotReplica));
         assert_eq!(store.apply(&put).0.revision, 3);
         assert_eq!(store.meta().format, 1);
     }

@@ -270,7 +270,9 @@ fn state_code(error: state::Error) -> Code {
         state::Error::Compacted | state::Error::FutureRevision => Code::OutOfRange,
         state::Error::KeyNotFound => Code::InvalidArgument,
         state::Error::LeaseNotFound => Code::NotFound,
-        state::Error::LeaseExists | state::Error::Replica | state::Error::NotReplica => Code::FailedPrecondition,
+        state::Error::LeaseExists | state::Error::Replica | state::Error::NotReplica | state::Error::OutOfOrder => {
+            Code::FailedPrecondition
+        }
         state::Error::NoSpace | state::Error::ResponseTooLarge => Code::ResourceExhausted,
         state::Error::Corrupt => Code::DataLoss,
         state::Error::Auth(error) => auth_code(error),
@@ -286,7 +288,10 @@ fn state_message(error: state::Error) -> Cow<'static, str> {
         state::Error::LeaseExists => "etcdserver: lease already exists",
         state::Error::NoSpace => "etcdserver: mvcc: database space exceeded",
         state::Error::Corrupt => "etcdserver: corrupt cluster",
-        state::Error::ResponseTooLarge | state::Error::Replica | state::Error::NotReplica => {
+        state::Error::ResponseTooLarge
+        | state::Error::Replica
+        | state::Error::NotReplica
+        | state::Error::OutOfOrder => {
             return Cow::Owned(format!("{PREFIX}{error}"));
         }
         // Missing from etcd's error table, so it keeps the prefix of the `auth` package.

@@ -82,7 +82,10 @@ pub enum Caller {
     Cluster,
     /// `kelson migrate`, which the proposer has authorized as root. Only it may change a replica,
     /// and it may change nothing else.
-    Replicator,
+    Replicator {
+        /// The store's revision at which alone the command takes effect; 0 for any.
+        at_revision: u64,
+    },
     /// An authenticated client.
     User {
         /// The user name.
@@ -101,7 +104,7 @@ impl Caller {
     /// Returns the user name. The cluster's name is empty, which no user's can be.
     pub fn name(&self) -> &str {
         match self {
-            Self::Cluster | Self::Replicator => "",
+            Self::Cluster | Self::Replicator { .. } => "",
             Self::User { name, .. } => name,
         }
     }
@@ -109,7 +112,7 @@ impl Caller {
     /// Returns the auth revision at which the caller was authenticated, or 0 for the cluster.
     pub fn revision(&self) -> u64 {
         match self {
-            Self::Cluster | Self::Replicator => 0,
+            Self::Cluster | Self::Replicator { .. } => 0,
             Self::User { revision, .. } => *revision,
         }
     }
@@ -354,7 +357,7 @@ impl Auth {
         }
         match caller {
             None => Err(Error::UserEmpty),
-            Some(Caller::Cluster | Caller::Replicator) => Ok(None),
+            Some(Caller::Cluster | Caller::Replicator { .. }) => Ok(None),
             Some(Caller::User { revision, .. }) if *revision < self.revision => Err(Error::OldRevision),
             Some(Caller::User { name, .. }) => self.user(name).map(Some).ok_or(Error::Denied),
         }
@@ -368,7 +371,7 @@ impl Auth {
         match caller {
             _ if !self.is_enabled => Ok(()),
             None => Err(Error::UserEmpty),
-            Some(Caller::Cluster | Caller::Replicator) => Ok(()),
+            Some(Caller::Cluster | Caller::Replicator { .. }) => Ok(()),
             Some(Caller::User { name, .. }) => match self.user(name) {
                 None => Err(Error::UserNotFound),
                 Some(user) if user.is_root => Ok(()),

@@ -243,6 +243,18 @@ async fn failed_switch_stays_on_the_source() {
     client.put("/still", b"served", 0).await;
 }
 
+#[tokio::test]
+async fn new_state_directory_serves_the_side_that_takes_writes() {
+    let mut setup = Setup::new(Path::new(KELSON), &[]).await;
+    setup.freeze_source(7).await;
+    std::mem::swap(&mut setup.source, &mut setup.target);
+    let (migration, client) = setup.serve().await;
+    client.put("/served", b"", 0).await;
+    migration.logs("was frozen by an earlier migration").await;
+    assert_eq!(migration.metric("diverged").await, Some(1));
+    assert_eq!(setup.writable_sides().await, ["source"]);
+}
+
 const USERS: [&str; 3] = ["user add root:secret", "user grant-role root root", "auth enable"];
 
 #[tokio::test]

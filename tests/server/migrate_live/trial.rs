@@ -2,6 +2,7 @@
 
 use futures_util::future::join_all;
 use kelson::internal::api::grpc::authn::REPLICA;
+use kelson::internal::storage::etcd_snapshot::SnapshotReader;
 
 use super::*;
 use crate::stores::refusal;
@@ -64,9 +65,50 @@ async fn replica_keeps_its_leases_until_the_migration_ends() {
     until("the expiry on the target", || async { key_count(&copy).await == 1 }).await;
 }
 
+/// A repeated creation of a key that has since been deleted would take another write's revision.
+#[tokio::test]
+async fn two_migrations_do_not_damage_a_replica() {
+    let scratches = [Scratch::new(), Scratch::new()];
+    let source = start_source(Path::new(KELSON), &scratches[0]).await;
+    let target = start_target(&source, &scratches[0], &["--replica"]).await;
+    let client = source.client().await;
+    for _ in 0..100 {
+        client.put("/brief", b"", 0).await;
+        client.delete("/brief", "").await;
+    }
+    for migration in scratches.each_ref().map(|scratch| Migration::start(scratch, &source.url, &target.url, &[])) {
+        migration.verifies(202).await;
+    }
+}
+
+#[tokio::test]
+async fn leases_expire_on_an_etcd_that_is_the_target_by_mistake() {
+    let Some(peers) = peers() else { return };
+    let scratch = Scratch::new();
+    let production = start_source(&peers.join("etcd"), &scratch).await;
+    let migration = Migration::start(&scratch, &free_url(), &production.url, &["--standby"]);
+    migration.logs("retrying").await;
+    let client = production.client().await;
+    grant(&client, 7, 3).await;
+    client.put("/leased", b"", 7).await;
+    until("the expiry", || async { key_count(&client).await == 1 }).await;
+}
+
+#[tokio::test]
+async fn export_of_a_snapshot_keeps_the_format_for_etcd_3_6() {
+    let scratch = Scratch::new();
+    let source = start_source(Path::new(KELSON), &scratch).await;
+    let file = scratch.path("snapshot.db");
+    text(KELSON, &["ctl", "--endpoints", &source.url, "downgrade", "enable", "3.6"]);
+    text(KELSON, &["snapshot", "save", &file, "--endpoints", &source.url]);
+    text(KELSON, &["export", "etcd-data-dir", &file, "--data-dir", &scratch.path("etcd")]);
+    let database = SnapshotReader::open(Path::new(&scratch.path("etcd/member/snap/db"))).unwrap();
+    assert_eq!(database.meta().unwrap().storage_version, "3.6.0");
+}
+
 fn as_replicator<T>(message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
-    request.metadata_mut().insert(REPLICA, "true".parse().unwrap());
+    request.metadata_mut().insert(REPLICA, "0".parse().unwrap());
     request
 }
 

@@ -38,8 +38,9 @@ const TOKEN: HeaderName = HeaderName::from_static("token");
 const AUTHORIZATION: HeaderName = http::header::AUTHORIZATION;
 /// Marks a request from etcd's gateway, whose certificate does not identify the original client.
 pub const GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
-/// Marks a request from `kelson migrate`. A write is then the replicator's, an Alarm request without
-/// a type starts or ends replica mode, and a Status response reports the mode in this header.
+/// Marks a request from `kelson migrate`. A write is then the replicator's, and the value is the
+/// revision that it must follow, or 0. An Alarm request without a type starts or ends replica mode,
+/// and a Status response reports the mode in this header.
 pub const REPLICA: &str = "kelson-replica";
 const REPLICA_HEADER: HeaderName = HeaderName::from_static(REPLICA);
 
@@ -57,8 +58,12 @@ pub struct Credentials {
     common_name: Option<Arc<str>>,
     /// Set by [`Authenticator::verify_once`].
     verified: Option<Arc<(VerifiedLogin, ValidUntil)>>,
-    /// True if the request has the [`REPLICA`] header.
-    is_replicator: bool,
+    /// The value of the [`REPLICA`] header.
+    replicates_at: Option<u64>,
+}
+
+fn replicates_at(headers: &HeaderMap) -> Option<u64> {
+    headers.get(REPLICA_HEADER)?.to_str().ok()?.parse().ok()
 }
 
 impl Credentials {
@@ -69,7 +74,7 @@ impl Credentials {
             token: headers.get(TOKEN).or_else(|| headers.get(AUTHORIZATION)).cloned(),
             common_name: certificate.map(|identity| identity.common_name.clone()),
             verified: None,
-            is_replicator: headers.contains_key(REPLICA_HEADER),
+            replicates_at: replicates_at(headers),
         }
     }
 
@@ -80,7 +85,7 @@ impl Credentials {
 
     /// Returns true if the client claims to be `kelson migrate`.
     pub fn is_replicator(&self) -> bool {
-        self.is_replicator
+        self.replicates_at.is_some()
     }
 
     fn token(&self) -> Option<Result<&str, Error>> {
@@ -135,7 +140,7 @@ impl Authenticator {
     pub fn credentials_if_enabled(&self, headers: &HeaderMap, extensions: &Extensions) -> Credentials {
         match self.is_enabled() {
             true => Credentials::from_headers(headers, extensions),
-            false => Credentials { is_replicator: headers.contains_key(REPLICA_HEADER), ..Credentials::default() },
+            false => Credentials { replicates_at: replicates_at(headers), ..Credentials::default() },
         }
     }
 
@@ -307,7 +312,7 @@ impl Authenticator {
     /// # Errors
     /// Fails if the token is invalid, permission is denied or the proposal fails.
     pub async fn propose(&self, credentials: &Credentials, command: Command) -> Result<ApplyResult, Error> {
-        if credentials.is_replicator {
+        if credentials.is_replicator() {
             return Box::pin(self.propose_replicated(credentials, command)).await;
         }
         if !self.is_enabled() {
@@ -321,7 +326,7 @@ impl Authenticator {
     /// # Errors
     /// Fails if the proposal fails.
     pub async fn propose_keyless(&self, credentials: &Credentials, command: Command) -> Result<ApplyResult, Error> {
-        match credentials.is_replicator {
+        match credentials.is_replicator() {
             true => Box::pin(self.propose_replicated(credentials, command)).await,
             false => Ok(self.node.propose(command).await?),
         }
@@ -333,7 +338,8 @@ impl Authenticator {
         if !self.node.store().is_replica() {
             return Err(state::Error::NotReplica.into());
         }
-        Ok(self.node.propose(Command::WithCaller(Box::new((Caller::Replicator, command)))).await?)
+        let caller = Caller::Replicator { at_revision: credentials.replicates_at.unwrap_or(0) };
+        Ok(self.node.propose(Command::WithCaller(Box::new((caller, command)))).await?)
     }
 
     /// Proposes a command with the cluster's own authority. Used to undo the work of a client that

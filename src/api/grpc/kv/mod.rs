@@ -227,7 +227,7 @@ impl Kv {
             mvcc.txn.inc_by(u64::from(response.responses.len() > 1));
             (revision, response)
         } else {
-            // A replicated put of the largest size has grown by its conditions. The limit on gRPC
+            // A replicated put of the largest size has grown by its transaction. The limit on gRPC
             // messages still applies.
             if !credentials.is_replicator() {
                 validate::size(&request, &self.limits)?;

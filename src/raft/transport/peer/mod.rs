@@ -246,7 +246,7 @@ impl Peer {
             tracing::error!(
                 member = format!("{:x}", self.id),
                 "a member was not restored from the same snapshot as this one, and its messages are rejected; \
-                 restore every member from one file, with the same --bump-revision"
+                 restore every member from one file, with the same --bump-revision and --replica"
             );
         }
     }

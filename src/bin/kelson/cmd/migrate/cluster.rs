@@ -18,6 +18,7 @@ use crate::client::session::Source;
 
 /// Time for which [`Cluster::connect`] waits for the leader once another member has responded.
 const LEADER_GRACE: Duration = Duration::from_millis(200);
+const OUTAGE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The endpoints of a cluster. There is at least one.
 #[derive(Clone)]
@@ -52,6 +53,15 @@ impl Cluster {
         Ok(members.swap_remove(leader.unwrap_or(0)).0)
     }
 
+    /// Returns when a member stops responding or a new term begins, as happens during a restore.
+    pub async fn wait_for_outage(self) {
+        let Ok(member) = self.connect().await else { return };
+        let Ok(first) = member.status().await else { return };
+        while member.status().await.is_ok_and(|status| status.response.raft_term == first.response.raft_term) {
+            tokio::time::sleep(OUTAGE_POLL_INTERVAL).await;
+        }
+    }
+
     /// Connects to every member that has a quorum and responds within `grace` of the first one.
     /// Returns at least one, in the order of the endpoints.
     pub async fn survey(&self, grace: Duration) -> Result<Vec<(Connection, MemberStatus)>> {
@@ -81,8 +91,9 @@ impl Cluster {
 }
 
 async fn probe(member: Arc<Source>) -> Result<(Connection, MemberStatus)> {
-    let connection = Connection::open(member).await?;
+    let mut connection = Connection::open(member).await?;
     connection.revision().await?;
+    connection.has_responded = true;
     let status = connection.status().await?;
     Ok((connection, status))
 }

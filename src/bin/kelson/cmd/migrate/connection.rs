@@ -22,7 +22,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::error::{Error, Result};
-use crate::client::session::{Session, Source};
+use crate::client::session::{Session, Source, root_cause};
 
 /// As a key, the first one; as the end of a range, no limit.
 pub const ALL_KEYS: Bytes = Bytes::from_static(&[0]);
@@ -42,6 +42,8 @@ pub struct Connection {
     pub session: Session,
     /// True if requests are marked as replicated writes, which only a replica accepts.
     pub is_replicator: bool,
+    /// True once the member has responded, which rules out a mistake in the TLS flags.
+    pub has_responded: bool,
 }
 
 /// A member's status.
@@ -61,6 +63,13 @@ impl MemberStatus {
     /// Returns true if the member is the leader.
     pub fn is_leader(&self) -> bool {
         self.response.header.as_ref().is_some_and(|header| header.member_id == self.response.leader)
+    }
+
+    /// Returns the major, minor and patch number of the member's version, or zeroes.
+    pub fn version(&self) -> (u32, u32, u32) {
+        let mut numbers = self.response.version.split(['.', '-', '+']).map(|part| part.parse().unwrap_or(0));
+        let mut next = || numbers.next().unwrap_or(0);
+        (next(), next(), next())
     }
 
     /// Returns the owners of the freezes on the cluster. They are parsed from the status, because
@@ -96,7 +105,7 @@ pub async fn within<T>(timeout: Duration, call: impl Future<Output = Result<T, S
 
 /// Marks a request as one from `kelson migrate`. etcd ignores the mark.
 pub fn marked<T>(mut request: Request<T>) -> Request<T> {
-    request.metadata_mut().insert(REPLICA, MetadataValue::from_static("true"));
+    request.metadata_mut().insert(REPLICA, MetadataValue::from_static("0"));
     request
 }
 
@@ -105,7 +114,7 @@ impl Connection {
     pub async fn open(member: Arc<Source>) -> Result<Self> {
         let login = tokio::time::timeout(LOGIN_TIMEOUT, member.log_in()).await;
         let session = login.unwrap_or_else(|_| Err(format!("{} did not complete the login", member.endpoint)));
-        Ok(Self { session: session.map_err(Error::Unavailable)?, member, is_replicator: false })
+        Ok(Self { session: session.map_err(Error::Unavailable)?, member, is_replicator: false, has_responded: false })
     }
 
     /// Returns the endpoint as the user typed it.
@@ -115,8 +124,16 @@ impl Connection {
 
     /// Wraps a message in a request with this connection's metadata.
     pub fn request<T>(&self, message: T) -> Request<T> {
-        let request = self.session.request(message);
-        if self.is_replicator { marked(request) } else { request }
+        self.request_at(0, message)
+    }
+
+    /// Like [`Connection::request`], for a write that a replica applies only at `revision`.
+    pub fn request_at<T>(&self, revision: i64, message: T) -> Request<T> {
+        let mut request = self.session.request(message);
+        if self.is_replicator {
+            request.metadata_mut().insert(REPLICA, revision.into());
+        }
+        request
     }
 
     /// Returns a client of the KV service.
@@ -143,6 +160,9 @@ impl Connection {
     pub fn failure(&self, status: &Status) -> Error {
         Error::Unavailable(match status.code() {
             Code::DeadlineExceeded => format!("{}: {}", self.endpoint(), status.message()),
+            _ if self.has_responded && std::error::Error::source(status).is_some() => {
+                format!("{} stopped responding ({})", self.endpoint(), root_cause(status))
+            }
             _ => self.member.describe_error(status),
         })
     }

@@ -128,6 +128,8 @@ impl Target for Directory {
     const START_OVER: &str =
         "Either the source is another cluster, or it was restored from a backup: start over with an empty --data-dir";
 
+    const FINISHES_WITHOUT_SOURCE: bool = true;
+
     async fn open(&mut self) -> Result<bool> {
         Ok(false)
     }

@@ -117,6 +117,20 @@ pub async fn is_locked_out(member: &Connection) -> Result<bool> {
     Ok(member.session.token.is_some() && Access::read(member).await?.has_lockout)
 }
 
+/// Returns true if `cluster` is frozen or has a lockout.
+pub async fn is_closed(cluster: &Cluster) -> Result<bool> {
+    let member = cluster.connect().await?;
+    Ok(!member.status().await?.freezes().is_empty() || is_locked_out(&member).await?)
+}
+
+/// Returns a sentence for a cluster that stays frozen, if that weakens its authentication.
+pub async fn exposure_warning(member: &Connection) -> Result<&'static str> {
+    Ok(match member.status().await?.version() < (3, 6, 0) && auth_state(member).await?.0 {
+        true => " Until it is stopped or restarted, this etcd release lets any client change users and roles.",
+        false => "",
+    })
+}
+
 /// Returns the password for a lockout.
 pub fn root_password(member: &Connection) -> Result<String> {
     match member.member.credentials() {
@@ -180,8 +194,9 @@ pub async fn remove_all(cluster: &Cluster) -> Result<String> {
     let mut summary = match removed.is_empty() {
         true => format!("No migration restricts {cluster}.\n"),
         false => format!(
-            "Lifted {} on {cluster}. Stop the migration's other cluster. If that one has issued later revisions, its \
-             writes are not here, and its clients must be restarted, or their watches will skip writes.\n",
+            "Lifted {} on {cluster}. Stop any running kelson migrate, and the migration's other cluster. If that one \
+             has issued later revisions, its writes are not here, and its clients must be restarted, or their watches \
+             will skip writes.\n",
             removed.join(" and ")
         ),
     };

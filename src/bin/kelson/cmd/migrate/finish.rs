@@ -67,9 +67,10 @@ async fn finish_frozen<T: Target>(
     if feed.source.revision().await? != verified.revision {
         return Err(Error::Unavailable(format!("{} took a write after the freeze", feed.source.endpoint())));
     }
+    let exposure = fence::exposure_warning(&feed.source).await?;
     let advice = format!(
         "The source {state}. Its /health and /readyz now fail. Stop it, so that open watches and keep-alives move to \
-         the target.\n{hint}\n"
+         the target.{exposure}\n{hint}\n"
     );
     Ok(Finished { verified, advice })
 }

@@ -352,7 +352,9 @@ impl<T: Target> Follower<T> {
         }
         if self.comparisons.take_due() && !self.owes_comparison {
             self.owes_comparison = true;
-            self.target.sync_leases(&feed.source, LeaseCheck::All).await?;
+            if T::FINISHES_WITHOUT_SOURCE {
+                self.target.sync_leases(&feed.source, LeaseCheck::All).await?;
+            }
         }
         self.follow_compaction(feed).await?;
         if self.owes_comparison && feed.source_compacted <= self.target.revision() {

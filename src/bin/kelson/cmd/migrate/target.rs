@@ -41,6 +41,9 @@ impl LeaseCheck {
 pub trait Target {
     /// The next step for the operator when the target cannot be brought up to date.
     const START_OVER: &str;
+    /// True if there may be no final check of the leases. All TTLs are then compared on a timer,
+    /// although replication waits for that.
+    const FINISHES_WITHOUT_SOURCE: bool;
 
     /// Does the part of [`Target::attach`] that must not wait for an absent source. Returns true if
     /// an earlier run has left the target waiting for the source.

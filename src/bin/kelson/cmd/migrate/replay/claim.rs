@@ -28,8 +28,7 @@ impl Replayer {
         let is_foreign = |owner: &u32| !self.options.own_freezes.contains(owner);
         let freezes = status.freezes();
         if freezes.iter().any(is_foreign) {
-            let hint = fence::removal_hint(&self.cluster);
-            return Err(Error::Fatal(format!("{} was frozen by an earlier migration. {hint}", self.cluster)));
+            return Err(Error::NeedsSnapshot(format!("{} was frozen by an earlier migration", self.cluster)));
         }
 
         let is_replica = self.member().is_replicator;
@@ -109,9 +108,11 @@ impl Replayer {
             return Err(Error::Unavailable(format!("{cluster} stays frozen until it is in replica mode")));
         }
         if !is_protected {
+            let exposure = fence::exposure_warning(self.member()).await?;
             return Err(Error::Fatal(format!(
                 "{cluster} stays frozen and does not follow, because nothing else would keep clients from writing to \
-                 it; that takes --fence and a cluster without users. For a way back, restore it from a new snapshot"
+                 it; that takes --fence and a cluster without users. Stop it, because it still serves reads and \
+                 keep-alives.{exposure} For a way back, restore it from a new snapshot"
             )));
         }
         if self.keeper.is_some() {

@@ -57,8 +57,10 @@ async fn renew_when_due(cluster: &Cluster, has_failed: &mut bool) -> Result<Infa
     let mut due_at = BTreeMap::new();
     loop {
         let now = clock.now();
-        let ids = tokio::time::timeout(RESPONSE_TIMEOUT, member.leases()).await;
-        let ids = ids.map_err(|_| Error::Unavailable(format!("{} did not list its leases", member.endpoint())))??;
+        // A long list of leases takes time, so a small read shows if the member is silent.
+        let probe = tokio::time::timeout(RESPONSE_TIMEOUT, member.revision()).await;
+        probe.map_err(|_| Error::Unavailable(format!("{} is not responding", member.endpoint())))??;
+        let ids = member.leases().await?;
         due_at.retain(|id, due| *due > now && ids.contains(id));
         let due = ids.into_iter().filter(|id| !due_at.contains_key(id)).collect();
         for lease in renew(&member, due).await? {

@@ -18,6 +18,8 @@ pub struct Leases<'a> {
     pub source: &'a Connection,
     /// A member of the target. No replayed write is in flight on it.
     pub target: &'a Connection,
+    /// The target's revision.
+    pub revision: i64,
     /// The shortest TTL that the target grants, once it is known.
     pub ttl_seconds_min: &'a Cell<Option<i64>>,
     /// Set when a lease is replaced by one with another TTL.
@@ -39,14 +41,13 @@ impl Leases<'_> {
         let surplus = present.difference(&wanted).copied().filter(|_| !keeps_surplus);
         let revocations = first_false(surplus, async |id| self.revoke_if_empty(id).await);
         let (with_other_ttl, with_keys) = try_join(self.copy(unchecked), revocations).await?;
-        match with_other_ttl.or(with_keys).filter(|_| check.is_final()) {
-            None => Ok(()),
-            Some(id) => Err(Error::Diverged(format!(
-                "{} does not match {}: lease {id:x} differs",
-                self.target.endpoint(),
-                self.source.endpoint()
-            ))),
-        }
+        with_other_ttl.or(with_keys).filter(|_| check.is_final()).map_or(Ok(()), |id| Err(self.difference(id)))
+    }
+
+    /// Returns the error for a lease that cannot be made to match.
+    pub fn difference(&self, id: i64) -> Error {
+        let source = self.source.endpoint();
+        Error::Diverged(format!("{} does not match {source}: lease {id:x} differs", self.target.endpoint()))
     }
 
     async fn copy_one(&self, id: i64) -> Result<bool> {
@@ -82,7 +83,7 @@ impl Leases<'_> {
         if !keys_of(self.target, id).await?.is_empty() {
             return Ok(false);
         }
-        let request = self.target.request(pb::LeaseRevokeRequest { id });
+        let request = self.target.request_at(self.revision, pb::LeaseRevokeRequest { id });
         self.target.call_expecting("lease not found", self.target.lease().lease_revoke(request)).await?;
         Ok(true)
     }

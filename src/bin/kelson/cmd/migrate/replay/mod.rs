@@ -10,12 +10,15 @@ pub mod keeper;
 mod large;
 mod leases;
 mod txn;
+mod unanswered;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, try_join, try_join_all};
+use kelson::internal::state;
 use kelson::proto::{Record, etcdserverpb as pb, mvccpb};
 
 use super::cluster::Cluster;
@@ -29,9 +32,12 @@ use super::verify::Reader;
 use super::{fence, passwords};
 use keeper::Keeper;
 use leases::Leases;
+use unanswered::Unanswered;
 
 /// Maximum number of revisions in flight.
 const WINDOW_MAX: usize = 256;
+/// Pause between two transactions for etcd, whose goroutines reorder requests that arrive together.
+const SPACING: Duration = Duration::from_micros(250);
 /// Parts of the errors with which a member rejects a write for good.
 const LIMIT_ERRORS: [&str; 5] =
     ["too large", "larger than max", "too many operations", "duplicate key", "space exceeded"];
@@ -67,11 +73,11 @@ pub struct Replayer {
     /// Set while the target has a replica mode but could not enter it.
     replica_attempts: Option<Schedule>,
     revision: i64,
-    /// The highest revision that this process can have caused.
+    /// The highest revision that this process has found on the target or can have caused.
     sent_revision: i64,
-    /// Number of revisions sent concurrently. Adapts to twice the number that last arrived in
-    /// order.
+    /// Number of revisions sent concurrently. It grows while they arrive in order.
     window: usize,
+    unanswered: Unanswered,
     ttl_seconds_min: Cell<Option<i64>>,
     has_replaced_lease: Cell<bool>,
     /// The source's and the target's accounts when they were last found equal.
@@ -94,6 +100,7 @@ impl Replayer {
             sent_revision: 0,
             may_have_clients: false,
             window: 1,
+            unanswered: Unanswered::default(),
             ttl_seconds_min: Cell::default(),
             has_replaced_lease: Cell::default(),
             equal_accounts: None,
@@ -106,7 +113,8 @@ impl Replayer {
     }
 
     /// Checks that the target has a quorum, has taken no other write and has no alarm.
-    pub async fn require_ready(&self) -> Result<()> {
+    pub async fn require_ready(&mut self) -> Result<()> {
+        self.unanswered.require_none().await?;
         self.check_revision().await?;
         let errors = self.member().status().await?.response.errors;
         match errors.iter().find(|error| error.contains("alarm:")) {
@@ -119,8 +127,17 @@ impl Replayer {
         }
     }
 
+    /// Gives the leases `ids` their TTLs from the source, whose final revision the target has.
+    pub async fn recheck_leases(&mut self, source: &Connection, ids: BTreeSet<i64>) -> Result<()> {
+        let existing = source.granted_ttls(ids).await?.into_keys();
+        let differing = self.leases(source).copy(existing).await;
+        self.refresh_keeper();
+        differing?.map_or(Ok(()), |id| Err(self.leases(source).difference(id)))
+    }
+
     /// Ends the replication: the target takes clients' writes, and its leases start to count down.
     pub async fn hand_over(&mut self) -> Result<()> {
+        self.unanswered.require_none().await?;
         let mut member = self.cluster.connect().await?;
         if !member.status().await?.freezes().is_empty() {
             return Err(Error::Fatal(format!(
@@ -136,9 +153,15 @@ impl Replayer {
         Ok(())
     }
 
+    /// Stops renewing the leases of a target that is no longer a copy.
+    pub fn release_leases(&mut self) {
+        self.keeper = None;
+    }
+
     /// Forgets what is known about the target, because the operator may restore it again.
     pub fn reset(&mut self) {
-        *self = Self::new(self.source.clone(), self.cluster.clone(), self.options.clone(), self.keeper.take());
+        let fresh = Self::new(self.source.clone(), self.cluster.clone(), self.options.clone(), self.keeper.take());
+        *self = Self { unanswered: std::mem::take(&mut self.unanswered), ..fresh };
     }
 
     async fn check_revision(&self) -> Result<()> {
@@ -150,12 +173,22 @@ impl Replayer {
 
     /// A write from before a reconnection may have arrived late. The next connection finds out.
     fn unexpected_revision(&self, found: i64) -> Error {
-        Error::Unavailable(format!("{} is at revision {found} instead of {}", self.member().endpoint(), self.revision))
+        Error::Unavailable(format!(
+            "{} is at revision {found} instead of {}: check that no other kelson migrate or client writes to it",
+            self.member().endpoint(),
+            self.revision
+        ))
     }
 
     fn leases<'a>(&'a self, source: &'a Connection) -> Leases<'a> {
         let has_replaced = &self.has_replaced_lease;
-        Leases { source, target: self.member(), ttl_seconds_min: &self.ttl_seconds_min, has_replaced }
+        Leases {
+            source,
+            target: self.member(),
+            revision: self.revision,
+            ttl_seconds_min: &self.ttl_seconds_min,
+            has_replaced,
+        }
     }
 
     fn keep_leases(&mut self) {
@@ -171,13 +204,14 @@ impl Replayer {
 
     /// Replays some of the leading `revisions`, and returns their number, which is at least one.
     async fn replay_batch(&mut self, source: &Connection, revisions: &[&[mvccpb::Event]]) -> Result<usize> {
-        let mut txns = txn::batch(&revisions[..revisions.len().min(self.window)]);
+        let mut txns = txn::batch(&revisions[..revisions.len().min(self.window)], self.member().is_replicator);
         self.sent_revision = self.sent_revision.max(self.revision + txns.len().max(1) as i64);
-        let target = self.member();
+        let target = &self.member().clone();
         if txns.is_empty() {
             if let Some(id) = large::ended_lease(target, revisions[0]).await? {
-                let response =
-                    target.call(target.lease().lease_revoke(target.request(pb::LeaseRevokeRequest { id }))).await?;
+                let response = target
+                    .call(target.lease().lease_revoke(target.request_at(self.revision, pb::LeaseRevokeRequest { id })))
+                    .await?;
                 return self.check_applied(self.revision + 1, response.header).map(|()| 1);
             }
             txns.push(large::with_ranges(target, revisions[0]).await?);
@@ -189,9 +223,13 @@ impl Replayer {
             txns.truncate(1);
         }
         let sent = txns.len();
+        self.unanswered.begin(target, &revisions[..sent]);
         let calls = txns.into_iter().zip(self.revision + 1..).map(|(txn, revision)| self.send(txn, revision));
         let applied = try_join_all(calls).await?.into_iter().take_while(|is_applied| *is_applied).count();
-        let window = if applied < sent { 2 * applied } else { self.window.max(2 * applied) };
+        self.unanswered.complete();
+        // Everything after an early arrival is wasted, and on etcd those are frequent.
+        let grown = if target.is_replicator { 2 * applied } else { applied + 1 };
+        let window = if applied < sent { applied.max(sent / 2) } else { self.window.max(grown) };
         self.window = window.min(WINDOW_MAX);
         Ok(applied)
     }
@@ -199,8 +237,19 @@ impl Replayer {
     /// Sends the transaction of `revision`. Returns false if it arrived before its predecessor.
     async fn send(&self, txn: pb::TxnRequest, revision: i64) -> Result<bool> {
         let target = self.member();
-        let response = match within(CALL_TIMEOUT, target.kv().txn(target.request(txn))).await {
+        if !target.is_replicator && revision > self.revision + 1 {
+            // The runtime's timers are too coarse, and the connections run on another thread.
+            std::thread::sleep(SPACING);
+        }
+        let response = match within(CALL_TIMEOUT, target.kv().txn(target.request_at(revision - 1, txn))).await {
             Ok(response) => response.into_inner(),
+            Err(status) if status.message().ends_with(&state::Error::OutOfOrder.to_string()) => {
+                return if revision > self.revision + 1 {
+                    Ok(false)
+                } else {
+                    Err(self.unexpected_revision(target.revision().await?))
+                };
+            }
             Err(status) if LIMIT_ERRORS.iter().any(|error| status.message().contains(error)) => {
                 return Err(Error::Fatal(format!(
                     "{} rejected revision {revision} ({}): check its alarms, and start it with a --max-txn-ops, \
@@ -236,13 +285,20 @@ impl Target for Replayer {
                               snapshot, and allow no other writes to it. Restore kelson with --replica; on etcd, run \
                               this command before the shortest lease expires";
 
+    const FINISHES_WITHOUT_SOURCE: bool = false;
+
     async fn open(&mut self) -> Result<bool> {
         let mut member = self.cluster.connect().await?;
         let is_replica = member.status().await?.is_replica;
         member.is_replicator = is_replica == Some(true);
         // The keeper must not run on a cluster that clients have moved to, or their leases would
-        // never expire. Without the source, only etcd gets the benefit of the doubt.
-        if self.is_claimed && member.revision().await? > self.sent_revision {
+        // never expire. Without the source, only etcd gets the benefit of the doubt, and only
+        // until it takes a write.
+        let revision = member.revision().await?;
+        if self.member.is_none() {
+            self.sent_revision = revision;
+        }
+        if revision > self.sent_revision {
             self.keeper = None;
         } else if is_replica.is_none() {
             self.keep_leases();
@@ -251,6 +307,7 @@ impl Target for Replayer {
     }
 
     async fn attach(&mut self, source: &Connection) -> Result<()> {
+        self.unanswered.probe().await;
         self.revision = self.member().revision().await?;
         self.claim(source).await
     }
@@ -264,6 +321,7 @@ impl Target for Replayer {
     }
 
     async fn apply(&mut self, source: &Connection, events: Vec<mvccpb::Event>) -> Result<()> {
+        self.unanswered.require_safe(&events)?;
         let revisions: Vec<_> = events.chunk_by(|a, b| revision_of(a) == revision_of(b)).collect();
         let mut rest = &revisions[..];
         while !rest.is_empty() {

@@ -1,8 +1,9 @@
 //! Turns source revisions into transactions that can be in flight together.
 //!
-//! They may arrive out of order. Each is therefore conditional on evidence of its predecessor: a
-//! condition that is false from the start of the batch until that revision is applied. A
-//! transaction that arrives early has no effect and is sent again.
+//! They may arrive out of order. A replica checks the order itself. For any other target, each
+//! transaction is conditional on evidence of its predecessor: a condition that is false from the
+//! start of the batch until that revision is applied. Either way, a transaction that arrives early
+//! has no effect and is sent again.
 
 use std::collections::HashSet;
 
@@ -24,7 +25,7 @@ const EVIDENCE_MAX: usize = 4;
 
 /// Returns one transaction for each of the leading `revisions` that can be sent together. Returns
 /// none if the first revision is too large for a batch.
-pub fn batch(revisions: &[&[mvccpb::Event]]) -> Vec<pb::TxnRequest> {
+pub fn batch(revisions: &[&[mvccpb::Event]], is_for_replica: bool) -> Vec<pb::TxnRequest> {
     let mut txns = Vec::new();
     let mut evidence: Vec<pb::Compare> = Vec::new();
     let mut written = HashSet::new();
@@ -36,7 +37,12 @@ pub fn batch(revisions: &[&[mvccpb::Event]]) -> Vec<pb::TxnRequest> {
         if bytes > BATCH_BYTES_MAX || count > BATCH_EVENTS_MAX {
             break;
         }
-        let mut txn = guarded(events, events.iter().filter_map(op_for).collect());
+        let ops = events.iter().filter_map(op_for).collect();
+        if is_for_replica {
+            txns.push(nest(ops));
+            continue;
+        }
+        let mut txn = guarded(events, ops);
         txn.compare.extend(evidence.iter().cloned());
         txns.push(txn);
 
@@ -82,7 +88,8 @@ pub fn op_for(event: &mvccpb::Event) -> Option<Op> {
 }
 
 /// Builds the transaction of `ops`, which reproduce `events`. Its conditions keep a copy that
-/// arrives late, over a connection that was given up, from being applied again.
+/// arrives late, over a connection that was given up, from being applied again. `unanswered` covers
+/// the exception.
 pub fn guarded(events: &[mvccpb::Event], ops: Vec<Op>) -> pb::TxnRequest {
     let mut txn = nest(ops);
     if let Some(event) = events.first()
@@ -164,7 +171,7 @@ mod tests {
             let store = Store::new();
             let mut applied = 0;
             while applied < revisions.len() {
-                let txns = batch(&revisions[applied..]);
+                let txns = batch(&revisions[applied..], false);
                 for (index, txn) in txns.iter().enumerate() {
                     let before = store.revision();
                     for early in &txns[index + 1..] {
@@ -183,7 +190,7 @@ mod tests {
     fn deletions_of_older_keys_share_a_batch() {
         let history = history(&[(1, false), (2, false), (3, false), (1, true), (2, true), (3, true)]);
         let revisions: Vec<&[_]> = history.iter().map(|events| &events[..]).collect();
-        assert_eq!(batch(&revisions[3..]).len(), 3);
+        assert_eq!(batch(&revisions[3..], false).len(), 3);
     }
 
     /// Returns the operation count that etcd checks against its limit, and appends all keys,

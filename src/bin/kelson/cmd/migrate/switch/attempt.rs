@@ -1,5 +1,6 @@
 //! The steps of a switch that come before the decision. Any of them can be abandoned.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -13,8 +14,9 @@ use crate::cmd::migrate::replay::keeper::{self, Keeper};
 use crate::cmd::migrate::target::{LeaseCheck, Target};
 use crate::cmd::migrate::verify::Verified;
 use crate::cmd::migrate::{fence, finish};
+use crate::common::plural;
 
-/// Time for which the preparation waits for the slower members to report their version.
+/// Time for which the preparation waits for the slower members.
 const MEMBER_GRACE: Duration = Duration::from_secs(2);
 
 /// A switch that is ready for its hold.
@@ -24,12 +26,12 @@ pub struct Attempt {
     /// Keeps the old side's leases from running out while it is frozen. They would otherwise be
     /// revoked, at revisions of its own, as soon as it starts to follow.
     pub keeper: Keeper,
+    /// Further lines for the operator.
+    pub warnings: String,
     /// True once the freeze has been requested.
     pub may_be_frozen: bool,
     /// The step that is running, for the operator.
     step: &'static str,
-    /// [`Proxy::chosen_lease_ids`] before all TTLs were compared.
-    chosen_lease_ids: u64,
 }
 
 impl Attempt {
@@ -50,17 +52,21 @@ impl Attempt {
         let verified = follower.verify(feed).await?;
 
         let members = follower.source.survey(MEMBER_GRACE).await?;
-        let is_ordered = members.iter().all(|(_, status)| streams::has_ordered_progress(&status.response.version));
+        let is_ordered = members.iter().all(|(_, status)| streams::has_ordered_progress(status.version()));
         proxy.backends[to.other()].has_ordered_progress.store(is_ordered, Ordering::Relaxed);
+        let warnings = match proxy.backends[to].absent_members(MEMBER_GRACE).await? {
+            0 => String::new(),
+            absent => format!("\nwarning: {} of the {to} did not respond.", plural(absent, "member")),
+        };
         proxy.backends[to].prepare(follower.target.member()).await?;
 
         let keeper = Keeper::start(follower.source.clone());
         keeper::renew_all(&feed.source).await?;
-        let chosen_lease_ids = proxy.chosen_lease_ids.load(Ordering::Relaxed);
+        *proxy.chosen_lease_ids.lock() = Some(BTreeSet::new());
         follower.catch_up(feed).await?;
         follower.target.sync_leases(&feed.source, LeaseCheck::All).await?;
         follower.minimize_lag(feed).await?;
-        Ok(Self { verified, keeper, may_be_frozen: false, step: "", chosen_lease_ids })
+        Ok(Self { verified, keeper, warnings, may_be_frozen: false, step: "" })
     }
 
     /// Holds the clients' calls, freezes the active side as `owner`, and proves that the other side
@@ -85,8 +91,9 @@ impl Attempt {
             follower.catch_up(feed).await?;
 
             self.step = "comparing leases and users";
-            let may_have_new_ttl = proxy.chosen_lease_ids.load(Ordering::Relaxed) != self.chosen_lease_ids;
-            let check = if may_have_new_ttl { LeaseCheck::FinalAll } else { LeaseCheck::FinalNew };
+            let chosen = proxy.chosen_lease_ids.lock().take();
+            let check = if chosen.is_some() { LeaseCheck::FinalNew } else { LeaseCheck::FinalAll };
+            follower.target.recheck_leases(&feed.source, chosen.unwrap_or_default()).await?;
             follower.target.sync_leases(&feed.source, check).await?;
             follower.target.check_users(&feed.source).await?;
 

@@ -2,6 +2,7 @@
 //! needs about them.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
@@ -12,7 +13,7 @@ use crate::cmd::migrate::connection::Connection;
 use crate::cmd::migrate::error::Result;
 
 /// The headers that carry a token.
-const TOKEN_HEADERS: [&str; 2] = ["token", "authorization"];
+pub const TOKEN_HEADERS: [&str; 2] = ["token", "authorization"];
 
 /// A cluster behind the proxy.
 pub struct Backend {
@@ -37,6 +38,11 @@ impl Backend {
             raft_index: AtomicU64::new(0),
             connection: Mutex::default(),
         }
+    }
+
+    /// Returns the number of members that do not respond within `grace` of the first one.
+    pub async fn absent_members(&self, grace: Duration) -> Result<usize> {
+        Ok(self.cluster.members.len() - self.cluster.survey(grace).await?.len())
     }
 
     /// Reads with the token of `login` over the connection that the clients' calls will take. Its

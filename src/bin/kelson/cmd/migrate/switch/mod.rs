@@ -28,6 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use kelson::Config;
 use kelson::internal::base::clock::Clock;
 use kelson::internal::base::task::{self, Task};
@@ -55,6 +56,10 @@ use side::{Side, Sides};
 
 /// Delay before the other side is tried again after an error that needs the operator.
 const REPAIR_DELAY: Duration = Duration::from_secs(5);
+/// Time after which held calls stop waiting for one member of the active side. It doubles with each
+/// attempt, in case all members are slow.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
+const OPEN_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// Time allowed for leaving both sides in a safe state after a signal.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -162,27 +167,35 @@ impl Switch {
                 (Err(error), None) => Some(error),
             };
             if let Some(error) = error {
-                let delay = self.report_failure(error).await?;
-                request = tokio::time::timeout(delay, self.next_request()).await.ok();
+                let pause = self.report_failure(error).await?;
+                request = tokio::select! {
+                    () = pause => None,
+                    request = self.next_request() => Some(request),
+                };
             }
         }
     }
 
     /// Rejects a set-up that cannot work, before any client depends on it.
     async fn check_setup(&mut self) -> Result<()> {
-        loop {
-            let checks = async {
-                let mut member = self.active().connect().await?;
-                active::open(self.active(), &mut member, &self.state.record).await?;
-                active::require_servable(&member, self.options.has_certificate).await?;
-                self.follower.connect().await
-            };
-            match checks.await {
-                Ok(_) => return Ok(()),
-                Err(error) => self.follower.prepare_retry(error)?,
-            }
+        while let Err(error) = self.check_active().await {
+            self.follower.prepare_retry(error)?;
             tokio::time::sleep(RETRY_DELAY).await;
         }
+        // A closed side shows that the state directory was lost, so clients are waiting.
+        if !fence::is_closed(self.standby()).await.unwrap_or(false)
+            && let Err(error) = self.follower.connect().await
+        {
+            self.follower.prepare_retry(error)?;
+        }
+        self.follower.keeps_retrying = true;
+        Ok(())
+    }
+
+    async fn check_active(&self) -> Result<()> {
+        let mut member = self.active().connect().await?;
+        active::open(self.active(), &mut member, &self.state.record).await?;
+        active::require_servable(&member, self.options.has_certificate).await
     }
 
     /// Follows the active side until there is a request to leave it.
@@ -264,7 +277,7 @@ impl Switch {
             Ok(_) => (format!("The {} rejects clients' writes and follows, as the way back.", to.other()), None),
             Err(error) => (format!("warning: {error}"), Some(error)),
         };
-        request.respond(Ok(format!("{summary}\n{way_back}")));
+        request.respond(Ok(format!("{summary}\n{way_back}{}", attempt.warnings)));
         Ok(error)
     }
 
@@ -272,7 +285,9 @@ impl Switch {
     /// tries `member` first.
     async fn release(&mut self, mut member: Option<Connection>) -> Result<()> {
         let mut warnings = Schedule::every(REPORT_INTERVAL);
-        while let Err(error) = self.try_release(member.take()).await {
+        let mut timeout = OPEN_TIMEOUT;
+        while let Err(error) = self.try_release(member.take(), timeout).await {
+            timeout = OPEN_TIMEOUT_MAX.min(2 * timeout);
             let Error::Unavailable(reason) = error else { return Err(error) };
             if warnings.take_due() {
                 print_stderr(&format!("cannot open the active side: {reason}; retrying"));
@@ -289,13 +304,18 @@ impl Switch {
         Ok(())
     }
 
-    async fn try_release(&self, member: Option<Connection>) -> Result<()> {
-        let mut member = match member {
-            Some(member) => member,
-            None => self.reconnect().await?,
+    async fn try_release(&self, member: Option<Connection>, timeout: Duration) -> Result<()> {
+        let open = async {
+            let mut member = match member {
+                Some(member) => member,
+                None => self.reconnect().await?,
+            };
+            active::open(self.active(), &mut member, &self.state.record).await?;
+            self.proxy.backends[self.state.record.active].prepare(&member).await?;
+            Ok::<_, Error>(member)
         };
-        active::open(self.active(), &mut member, &self.state.record).await?;
-        self.proxy.backends[self.state.record.active].prepare(&member).await?;
+        let opened = tokio::time::timeout(timeout, open).await;
+        let member = opened.map_err(|_| Error::Unavailable(format!("no response after {timeout:?}")))??;
         self.proxy.gate.release();
         // A client may have renewed a lease on the old side after the keeper last did here.
         if self.state.record.is_opening {
@@ -319,10 +339,11 @@ impl Switch {
         error
     }
 
-    /// Reports why the other side does not follow, and returns the delay before the next try.
-    async fn report_failure(&mut self, error: Error) -> Result<Duration> {
-        let Err(error) = self.follower.prepare_retry(error) else { return Ok(RETRY_DELAY) };
-        if self.failure_reports.take_due() {
+    /// Reports why the other side does not follow, and returns the pause before the next try.
+    async fn report_failure(&mut self, error: Error) -> Result<BoxFuture<'static, ()>> {
+        let has_diverged = matches!(error, Error::Diverged(_) | Error::NeedsSnapshot(_));
+        let Err(error) = self.follower.prepare_retry(error) else { return Ok(tokio::time::sleep(RETRY_DELAY).boxed()) };
+        if self.failure_reports.take_due() || has_diverged {
             print_stderr(&format!("error: {error}\n{}", self.describe_active()));
         }
         self.follower.target.reset();
@@ -332,7 +353,12 @@ impl Switch {
         {
             return Err(error);
         }
-        Ok(REPAIR_DELAY)
+        if !has_diverged {
+            return Ok(tokio::time::sleep(REPAIR_DELAY).boxed());
+        }
+        // Only a restore helps, and comparing again and again would load the active side.
+        self.follower.target.release_leases();
+        Ok(self.standby().clone().wait_for_outage().boxed())
     }
 
     /// Completes or abandons a switch that a signal has interrupted. Freezes an etcd that follows,
@@ -347,7 +373,7 @@ impl Switch {
         let active = self.state.record.active;
         let summary = format!("Stopped. The {active}, {}, takes clients' writes.\n", self.active());
         let freeze = async {
-            let member = self.options.clusters[active.other()].connect().await?;
+            let member = self.standby().connect().await?;
             if fence::is_locked_out(&member).await? && member.status().await?.freezes().is_empty() {
                 fence::freeze(&member, self.state.new_freeze()?).await?;
             }
@@ -361,6 +387,10 @@ impl Switch {
 
     fn active(&self) -> &Cluster {
         &self.options.clusters[self.state.record.active]
+    }
+
+    fn standby(&self) -> &Cluster {
+        &self.options.clusters[self.state.record.active.other()]
     }
 
     fn describe_active(&self) -> String {

@@ -1,8 +1,9 @@
 //! Forwards clients' calls through the gate to the active side, so that none fails in a switch.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -12,15 +13,16 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use kelson::internal::api::grpc::authn::GATEWAY;
 use kelson::proto::etcdserverpb as pb;
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::backend::Backend;
+use super::backend::{Backend, TOKEN_HEADERS};
 use super::gate::Gate;
 use super::side::{Side, Sides};
-use super::streams;
+use super::streams::{self, Ending};
 use crate::cmd::grpc_proxy::advertise::{self, Advertisement};
 use crate::cmd::grpc_proxy::listener::{health_response, is_grpc, text_response};
 use crate::cmd::migrate::cluster::Cluster;
@@ -35,6 +37,8 @@ const REQUEST_BYTES_MAX: usize = 64 << 20;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// `/health` fails if calls are held for longer.
 const HEALTH_HOLD_MAX: Duration = Duration::from_secs(5);
+const CHOSEN_LEASE_IDS_MAX: usize = 10_000;
+const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 const LEASE_GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
 
 /// The way in which a call that is in flight gets through a switch.
@@ -77,8 +81,9 @@ pub struct Proxy {
     pub gate: Gate,
     /// The two clusters.
     pub backends: Sides<Arc<Backend>>,
-    /// Counts grants whose client chose the ID. Only those can give a known ID another TTL.
-    pub chosen_lease_ids: AtomicU64,
+    /// The lease IDs that clients have chosen since a switch set this. Only such a grant can give a
+    /// known ID another TTL. `None` if they are not all known.
+    pub chosen_lease_ids: Mutex<Option<BTreeSet<i64>>>,
     advertisement: Option<Advertisement>,
     budget: Semaphore,
 }
@@ -89,7 +94,7 @@ impl Proxy {
         Self {
             gate: Gate::new(active),
             backends: clusters.map(|cluster| Arc::new(Backend::new(cluster))),
-            chosen_lease_ids: AtomicU64::new(0),
+            chosen_lease_ids: Mutex::default(),
             advertisement: Advertisement::new(None),
             budget: Semaphore::new(BUDGET_BYTES),
         }
@@ -109,6 +114,12 @@ impl Proxy {
         let (mut parts, body) = request.into_parts();
         // This keeps the members from taking the proxy's certificate for the client's user.
         parts.headers.insert(GATEWAY, HeaderValue::from_static("application/grpc"));
+        // etcd 3.4 rejects a login that carries the token of the other side.
+        if parts.uri.path() == AUTHENTICATE {
+            for name in TOKEN_HEADERS {
+                parts.headers.remove(name);
+            }
+        }
         let result = match Kind::of(parts.uri.path()) {
             kind @ (Kind::Stream | Kind::Watch) => self.stream(kind, parts, Body::new(body)).await,
             kind => self.call(kind, parts, Body::new(body)).await,
@@ -126,8 +137,8 @@ impl Proxy {
                 response = self.forward(pass.side, parts.clone(), Body::new(Full::new(message.clone()))) => response,
                 () = pass.retired.cancelled(), if kind == Kind::Wait => continue,
             };
-            if parts.uri.path() == LEASE_GRANT && may_choose_lease_id(&message) {
-                self.chosen_lease_ids.fetch_add(1, Ordering::Relaxed);
+            if parts.uri.path() == LEASE_GRANT {
+                self.record_grant(&message);
             }
             // A call that was not drained can run into the freeze or the lockout.
             if kind == Kind::Write || !has_ended(&response) || !pass.has_met_hold() {
@@ -139,7 +150,9 @@ impl Proxy {
     async fn stream(&self, kind: Kind, parts: Parts, mut body: Body) -> Result<Response<Body>, Status> {
         let _budget = self.reserve(CALL_BYTES)?;
         let pass = self.gate.admit(false).await;
+        let mut ending = Ending::AtOnce;
         if kind == Kind::Watch {
+            ending = Ending::of_watch(&parts.headers);
             let backend = self.backends[pass.side].clone();
             let may_ask = move || backend.has_ordered_progress.load(Ordering::Relaxed);
             body = streams::watch_requests(body, pass.retired.clone(), may_ask);
@@ -152,7 +165,7 @@ impl Proxy {
         if has_ended(&response) {
             return Ok(response);
         }
-        Ok(response.map(|body| streams::responses(body, pass.retired.clone(), kind == Kind::Watch)))
+        Ok(response.map(|body| streams::responses(body, pass.retired.clone(), ending)))
     }
 
     async fn forward(&self, side: Side, mut parts: Parts, body: Body) -> Response<Body> {
@@ -177,6 +190,19 @@ impl Proxy {
         Ok((message.freeze(), reserved))
     }
 
+    fn record_grant(&self, message: &[u8]) {
+        let id = match message.split_first_chunk::<{ streams::PREFIX_BYTES }>() {
+            Some(([0, ..], uncompressed)) => pb::LeaseGrantRequest::decode(uncompressed).ok().map(|grant| grant.id),
+            _ => None,
+        };
+        let mut chosen = self.chosen_lease_ids.lock();
+        match (chosen.as_mut(), id) {
+            (_, Some(0)) => {}
+            (Some(ids), Some(id)) if ids.len() < CHOSEN_LEASE_IDS_MAX => ids.extend([id]),
+            _ => *chosen = None,
+        }
+    }
+
     fn reserve(&self, bytes: usize) -> Result<SemaphorePermit<'_>, Status> {
         let permit = u32::try_from(bytes).ok().and_then(|bytes| self.budget.try_acquire_many(bytes).ok());
         permit.ok_or_else(|| Status::resource_exhausted("etcdserver: too many requests"))
@@ -193,9 +219,4 @@ impl Proxy {
 /// Returns true for a response that consists of a status, which is how a member reports an error.
 fn has_ended(response: &Response<Body>) -> bool {
     response.headers().contains_key(Status::GRPC_STATUS)
-}
-
-fn may_choose_lease_id(message: &[u8]) -> bool {
-    let Some(([0, ..], grant)) = message.split_first_chunk::<{ streams::PREFIX_BYTES }>() else { return true };
-    !pb::LeaseGrantRequest::decode(grant).is_ok_and(|grant| grant.id == 0)
 }
