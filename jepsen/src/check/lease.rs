@@ -215,7 +215,9 @@ impl Run<'_> {
             let remains = self.store.lease_deletions(*id, head, head + 1);
             // The log proves nothing if its last entry predates the expiry deadline.
             let seen = self.log.entries.values().next_back().map_or(0, |entry| entry.t);
-            if !remains.is_empty() && seen > latest + EXPIRY_DELAY_MAX && self.quiet(latest, seen) {
+            // A new leader resets the TTL at any time after the last renewal.
+            let renewed = latest - lifetime.ttl.unsigned_abs() * SECOND;
+            if !remains.is_empty() && seen > latest + EXPIRY_DELAY_MAX && self.quiet(renewed, seen) {
                 let text = format!("lease {id} should have expired, but its key {} still exists", remains[0].kv.key);
                 self.finding.add_anomaly("late-end", text, lifetime.granted.map(|op| op.id));
             }
@@ -413,6 +415,21 @@ mod tests {
         };
         assert!(is_early(3, 3));
         assert!(!is_early(3, 2) && !is_early(5, 3));
+    }
+
+    #[test]
+    fn fault_before_the_deadline_explains_a_remaining_key() {
+        let op = |second: u64, request: Request| {
+            let outcome = Outcome::Ok { out: Reply { rev: 1, ttl: 10, ..Reply::default() } };
+            Op { id: second, process: 1, node: 0, start: second * SECOND, end: second * SECOND, request, outcome }
+        };
+        let ops = [op(0, Request::Grant(7, 10)), op(15, Request::Status)];
+        let kv = Kv { key: "k".into(), lease: 7, ..Kv::default() };
+        let entry = Entry { node: 0, rev: 2, t: 15 * SECOND, events: vec![Event { kv, ..Event::default() }] };
+        let log = Log { entries: [(2, entry)].into(), base: 1 };
+        let kill = Fault { name: "kill".into(), start: 7 * SECOND, end: 8 * SECOND, ..Fault::default() };
+        assert!(check(&ops, &log, &[]).has("late-end"));
+        assert!(!check(&ops, &log, &[kill]).has("late-end"));
     }
 
     #[test]
