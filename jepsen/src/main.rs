@@ -18,7 +18,7 @@ use jepsen::operator::{self, Action};
 use jepsen::plan::Plan;
 use jepsen::report::{RunDir, Verdict, campaign, overview};
 use jepsen::run::faults::FaultScenario;
-use jepsen::run::{chaos, crash, endurance, faults, load, prove, repair, shrink, single_member, suite};
+use jepsen::run::{chaos, crash, endurance, faults, load, migrate, prove, repair, shrink, single_member, suite};
 use jepsen::siege::{self, Attack};
 use jepsen::storage::Storage;
 use jepsen::target::Template;
@@ -81,6 +81,11 @@ enum Command {
     Repair {
         #[command(flatten)]
         args: RepairArgs,
+    },
+    /// Migrate a cluster to kelson by each method, under load and kills, and check the history
+    Migrate {
+        #[command(flatten)]
+        args: MigrateArgs,
     },
     /// Run workloads against a server or cluster, optionally with nemeses, and check the history
     Run {
@@ -343,6 +348,45 @@ impl RepairArgs {
             rate: self.rate,
             grace: self.grace,
             slow_time: self.time,
+            seed: self.seed,
+            out: self.out,
+        })
+    }
+}
+
+#[derive(Args)]
+struct MigrateArgs {
+    /// Server to migrate from: `etcd`, `kelson`, or the path of either
+    #[arg(long, default_value = "etcd")]
+    source: String,
+    /// Server to migrate to: `kelson`, or the path of a kelson binary
+    #[arg(long, default_value = "kelson")]
+    binary: String,
+    /// Run only these methods
+    #[arg(long, value_enum, value_delimiter = ',')]
+    only: Vec<migrate::Method>,
+    /// Runs per method, with consecutive seeds
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..), default_value_t = 1)]
+    rounds: u16,
+    /// Requests per second, in addition to those for leases
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100_000), default_value_t = 40)]
+    rate: u32,
+    /// Seed for the requests and the kills
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Output directory [default: a new one in jepsen/runs]
+    #[arg(long)]
+    out: Option<PathBuf>,
+}
+
+impl MigrateArgs {
+    fn options(self) -> std::io::Result<migrate::Options> {
+        Ok(migrate::Options {
+            source: Template::new(&self.source, Vec::new())?,
+            kelson: Template::new(&self.binary, Vec::new())?,
+            methods: self.only,
+            rounds: self.rounds,
+            rate: self.rate,
             seed: self.seed,
             out: self.out,
         })
@@ -991,6 +1035,7 @@ async fn run(command: Command) -> anyhow::Result<Verdict> {
             move_into_namespace()?;
             repair::run(args.options()?).await
         }
+        Command::Migrate { args } => migrate::run(args.options()?).await,
         Command::Run { run } => run_workloads(run).await,
         Command::Suite { suite, target, only, tls, seed, dirs, out, each, endurance } => {
             move_into_namespace()?;

@@ -307,6 +307,24 @@ impl Template {
         command
     }
 
+    /// Returns true if the help of a subcommand mentions `flag`.
+    pub fn has_flag(&self, subcommand: &[&str], flag: &str) -> bool {
+        output_of(Command::new(&self.binary).args(subcommand).arg("--help")).contains(flag)
+    }
+
+    /// Starts a subcommand of the binary, appending its output to `log`. The process has no client
+    /// URL. The calling thread must outlive it.
+    pub fn start_command(&self, arguments: &[String], log: &Path) -> io::Result<Server> {
+        let mut output = File::options().create(true).append(true).open(log)?;
+        writeln!(output, "---- {} ----", arguments.join(" "))?;
+        let log_from = output.seek(SeekFrom::End(0))?;
+        let mut words: Vec<OsString> = parent_death_wrapper().iter().map(OsString::from).collect();
+        words.push(self.binary.clone().into());
+        let mut command = Command::new(&words[0]);
+        command.args(&words[1..]).args(arguments).stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
+        Ok(Server { child: command.spawn()?, url: String::new(), log: log.to_owned(), log_from, log_pipe: None })
+    }
+
     /// Starts a single-member cluster on `data_dir`, appending its output to `log`.
     pub fn start(&self, data_dir: &Path, log: &Path) -> io::Result<Server> {
         self.start_as(&self.single_member(), data_dir, log)

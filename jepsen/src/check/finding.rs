@@ -105,6 +105,14 @@ impl Finding {
         }
     }
 
+    /// Adds the result of the same checker on another part of the history.
+    pub fn merge(&mut self, other: Self) {
+        self.checked += other.checked;
+        self.anomaly_count += other.anomaly_count - other.anomalies.len() as u64;
+        other.anomalies.into_iter().for_each(|anomaly| self.add(anomaly));
+        other.undecided.into_iter().for_each(|why| self.undecided(why));
+    }
+
     fn type_count(&self) -> usize {
         self.anomalies.iter().map(|anomaly| &anomaly.name).collect::<BTreeSet<_>>().len()
     }
@@ -148,6 +156,7 @@ impl Finding {
             "fenced-set" => "mutual exclusion with fencing",
             "permissions" => "linearizable authorization",
             "members" => "election safety",
+            "migration" => "continuity across a cutover",
             "calm" => "leader stability",
             "liveness" => "availability after faults",
             "served" => "performance isolation",

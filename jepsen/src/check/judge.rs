@@ -2,8 +2,8 @@
 
 use super::finding::{Finding, Judgement};
 use super::{
-    api, append, calm, counterexample, lease, liveness, lock, members, permissions, reflector, revisions, search,
-    served, set, totals, watch, wr,
+    api, append, calm, counterexample, lease, liveness, lock, members, migration, permissions, reflector, revisions,
+    search, served, set, totals, watch, wr,
 };
 use crate::history::files::History;
 use crate::history::op::{Op, Request};
@@ -14,6 +14,9 @@ use crate::workload::Kind;
 
 /// Runs all checkers that apply to the history's workload.
 pub fn judge(history: &History) -> Vec<Finding> {
+    if history.plan.workload == migration::WORKLOAD {
+        return migration::judge(history);
+    }
     let (log, disagreements) = history.log();
     let ops = &history.ops[..];
     let mut findings = Vec::new();
@@ -69,6 +72,10 @@ pub fn judge(history: &History) -> Vec<Finding> {
 
 /// Minimizes the history for each checker's first anomaly. This can take seconds per checker.
 pub fn explain(findings: &mut [Finding], history: &History) {
+    // A migration is checked in parts, so the whole history would reproduce other anomalies.
+    if history.plan.workload == migration::WORKLOAD {
+        return;
+    }
     let (log, _) = history.log();
     findings.iter_mut().filter(|one| one.judgement == Judgement::Invalid).for_each(|one| shrink(one, history, &log));
 }

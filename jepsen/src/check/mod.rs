@@ -14,6 +14,7 @@ pub mod lease;
 pub mod liveness;
 pub mod lock;
 pub mod members;
+pub mod migration;
 #[cfg(test)]
 mod mutation_tests;
 pub mod order;

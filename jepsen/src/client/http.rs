@@ -38,6 +38,14 @@ impl Client {
         Ok(ids)
     }
 
+    /// Returns the value of a gauge without labels from `/metrics`.
+    pub async fn gauge(&self, name: &str, plaintext: Option<SocketAddr>) -> anyhow::Result<i64> {
+        let (_, body) = self.http_get("/metrics", plaintext).await?;
+        let text = String::from_utf8(body)?;
+        let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        Ok(value.with_context(|| format!("no metric {name}"))?.parse()?)
+    }
+
     async fn http_get(&self, path: &str, plaintext: Option<SocketAddr>) -> anyhow::Result<(StatusCode, Vec<u8>)> {
         match plaintext {
             Some(address) => tokio::time::timeout(self.deadline, self.get_over_http1(path, address)).await?,

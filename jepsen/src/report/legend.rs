@@ -1,5 +1,6 @@
 //! Legend of the HTML report: the colour of each fault and the property that each checker verifies.
 
+use crate::check::migration::{CUTOVER, FAILOVER, FENCED};
 use crate::nemesis::schedule::{FaultCategory, Kind};
 
 /// Explains the fault bands in the charts.
@@ -14,6 +15,8 @@ pub fn color(fault: &str) -> &'static str {
         Some(FaultCategory::Processes) => "#ffd8b5",
         Some(FaultCategory::Network) => "#c8e1ff",
         Some(FaultCategory::Operators) => "#d8dee4",
+        None if fault.starts_with("kill-") => "#ffd8b5",
+        None if [CUTOVER, FAILOVER, FENCED].contains(&fault) => "#d8dee4",
         None => "#ffb3b8",
     }
 }
@@ -31,6 +34,7 @@ pub fn meaning(checker: &str) -> &'static str {
             "Each term has at most one leader, terms and revisions are monotonic, and equal revisions have equal \
              hashes."
         }
+        "migration" => "The clients changed sides under load, and no resumed watch skipped a write.",
         "calm" => "Elections happen only near a fault that can depose the leader, or while the host is overloaded.",
         "served" => {
             "Under hostile clients, the latency of other clients stays within a fixed multiple of the baseline."

@@ -6,7 +6,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -168,18 +168,7 @@ pub async fn record(options: Options, cluster: Option<Arc<Cluster>>) -> anyhow::
     if users.is_some() && !is_api {
         clients[0].enable_auth().await.context("creating users")?;
     }
-    let run_state = RunState {
-        started: Instant::now(),
-        ids: Arc::new(AtomicU64::new(1)),
-        streams: Arc::new(AtomicU64::new(1)),
-        stop: Arc::default(),
-        stopped_at: Arc::default(),
-        settled: Arc::default(),
-        head: Arc::new(AtomicI64::new(base)),
-        collected: Arc::new(AtomicI64::new(base)),
-        base,
-        serializable: options.serializable,
-    };
+    let run_state = RunState { serializable: options.serializable, ..RunState::new(base) };
     let windows = Windows::new(run_state.started, run_state.collected.clone());
     let rng = Rng::new(options.seed);
     let nodes = clients.len() as u32;
@@ -335,7 +324,7 @@ pub async fn record(options: Options, cluster: Option<Arc<Cluster>>) -> anyhow::
 }
 
 /// Drives one client until the workload stops.
-async fn drive(
+pub(super) async fn drive(
     mut script: Box<dyn Script>,
     client: Client,
     process: u32,
@@ -369,7 +358,7 @@ async fn drive(
     ops
 }
 
-async fn sample(client: Client, node: u32, run_state: RunState) -> Vec<Op> {
+pub(super) async fn sample(client: Client, node: u32, run_state: RunState) -> Vec<Op> {
     let mut ops = Vec::new();
     while !run_state.stopped() {
         ops.push(run_state.send(&client, FIRST_SAMPLER_PROCESS + node, node, Request::Status).await);
@@ -380,7 +369,7 @@ async fn sample(client: Client, node: u32, run_state: RunState) -> Vec<Op> {
 
 /// After healing, probes every member until it has served a linearizable read and a write. The
 /// clients keep running.
-async fn recover(clients: &[Client], run_state: &RunState) -> anyhow::Result<Vec<Op>> {
+pub(super) async fn recover(clients: &[Client], run_state: &RunState) -> anyhow::Result<Vec<Op>> {
     let mut asked = JoinSet::new();
     for (node, client) in (0..).zip(clients) {
         asked.spawn(recover_one(client.clone(), node, run_state.clone()));
@@ -411,7 +400,7 @@ async fn recover_one(client: Client, node: u32, run_state: RunState) -> Vec<Op> 
 
 /// After keep-alives have stopped, polls the leased keys until none is left. Also samples the
 /// leader, because a new leader refreshes all leases.
-async fn wait_for_lease_expiry(clients: &[Client], prefix: &str, run_state: &RunState) -> Vec<Op> {
+pub(super) async fn wait_for_lease_expiry(clients: &[Client], prefix: &str, run_state: &RunState) -> Vec<Op> {
     let (mut ops, started) = (Vec::new(), Instant::now());
     loop {
         let mut are_over = false;
@@ -433,7 +422,12 @@ async fn wait_for_lease_expiry(clients: &[Client], prefix: &str, run_state: &Run
 ///
 /// Returns an error if a member does not respond in a fault-free run. After faults, the `liveness`
 /// checker reports that instead.
-async fn final_reads(clients: &[Client], kind: Kind, run_state: &RunState, healed: u64) -> Result<Vec<Op>, String> {
+pub(super) async fn final_reads(
+    clients: &[Client],
+    kind: Kind,
+    run_state: &RunState,
+    healed: u64,
+) -> Result<Vec<Op>, String> {
     let mut ops = Vec::new();
     for (node, client) in (0..).zip(clients) {
         let client = client.clone().with_deadline(FINAL_DEADLINE);

@@ -7,6 +7,7 @@ pub mod endurance;
 pub mod faults;
 mod idle_learner;
 pub mod load;
+pub mod migrate;
 pub mod operator;
 pub mod prove;
 pub mod repair;

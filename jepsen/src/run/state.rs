@@ -31,6 +31,22 @@ pub struct RunState {
 }
 
 impl RunState {
+    /// Starts the clock of a run on a store at revision `base`.
+    pub(super) fn new(base: i64) -> Self {
+        Self {
+            started: Instant::now(),
+            ids: Arc::new(AtomicU64::new(1)),
+            streams: Arc::new(AtomicU64::new(1)),
+            stop: Arc::default(),
+            stopped_at: Arc::default(),
+            settled: Arc::default(),
+            head: Arc::new(AtomicI64::new(base)),
+            collected: Arc::new(AtomicI64::new(base)),
+            base,
+            serializable: false,
+        }
+    }
+
     /// Returns the nanoseconds since the run began.
     pub fn now(&self) -> u64 {
         self.started.elapsed().as_nanos() as u64

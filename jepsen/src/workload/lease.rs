@@ -5,8 +5,10 @@ use super::script::{MILLISECOND, SECOND, Script, Step, put_leased};
 use crate::history::op::{Op, Request};
 use crate::rng::Rng;
 
-/// Range of TTLs, in seconds. etcd's minimum is two.
-const TTL: (u64, u64) = (2, 4);
+/// The shortest TTL by default, which is etcd's minimum.
+const TTL_SECONDS_MIN: u64 = 2;
+/// The longest TTL exceeds the shortest one by this much.
+const TTL_SPREAD_SECONDS: u64 = 2;
 /// Maximum number of keys per lease.
 const KEYS_MAX: u64 = 3;
 /// Maximum number of keep-alives per lease.
@@ -14,25 +16,36 @@ const RENEWALS_MAX: u64 = 5;
 /// The key prefix.
 pub const PREFIX: &str = "leased/";
 
+/// Derives a unique lease ID from an operation ID. The factor avoids small IDs that other clients
+/// may choose.
+pub(super) fn lease_id(operation: u64) -> i64 {
+    operation as i64 * 1009 + 7
+}
+
 /// A client that holds one lease at a time.
 pub struct Lease {
     process: u32,
     rng: Rng,
+    ttl_seconds_min: u64,
     plan: Vec<Step>,
 }
 
 impl Lease {
     /// Creates the script of one client.
     pub fn new(process: u32, rng: Rng) -> Self {
-        Self { process, rng, plan: Vec::new() }
+        Self { process, rng, ttl_seconds_min: TTL_SECONDS_MIN, plan: Vec::new() }
+    }
+
+    /// Sets the shortest TTL.
+    #[must_use]
+    pub fn with_shortest_ttl(self, ttl_seconds_min: u64) -> Self {
+        Self { ttl_seconds_min, ..self }
     }
 
     /// Returns the steps of one lease's lifecycle, in reverse order.
     fn lifecycle(&mut self, id: u64) -> Vec<Step> {
-        // The operation ID makes the lease ID unique. The factor avoids small IDs that other
-        // clients may choose.
-        let lease = id as i64 * 1009 + 7;
-        let ttl = self.rng.between(TTL.0, TTL.1);
+        let lease = lease_id(id);
+        let ttl = self.rng.between(self.ttl_seconds_min, self.ttl_seconds_min + TTL_SPREAD_SECONDS);
         let mut steps = vec![Step::Send(Request::Grant(lease, ttl as i64))];
         for n in 0..self.rng.between(1, KEYS_MAX) {
             steps.push(Step::Send(put_leased(&format!("{PREFIX}{}/{n}", self.process), id.to_string(), lease)));

@@ -3,6 +3,7 @@
 
 pub mod append;
 pub mod bank;
+pub mod expiring;
 pub mod kubernetes;
 pub mod lease;
 pub mod lock;
