@@ -118,6 +118,15 @@ SUITES = (
         timeout_minutes=60,
     ),
     Suite(
+        "migration", "faults",
+        "Watches, leases and revisions stay correct through [every migration method](../../jepsen/README.md#migrate) "
+        "from etcd, with kills of `kelson migrate` and of members on both sides.",
+        formats.SCENARIOS, (tools.JEPSEN, tools.ETCD),
+        full=jepsen('migrate --source "$ETCD" --rounds 5'),
+        quick=jepsen('migrate --source "$ETCD"'),
+        timeout_minutes=90,
+    ),
+    Suite(
         "operator", "faults",
         "After files are copied, moved, deleted or restored, a member serves every acknowledged write or refuses "
         "to start.",
