@@ -18,9 +18,10 @@ import urllib.error
 import urllib.request
 from typing import Any
 
-from api import Refused, Watch
 from plane import Plane, free_ports
 from scenario import NO_ANSWER, config_map, equal, namespace_path, wait_for
+
+from api import Refused, Watch
 
 KELSON = os.environ["KELSON"]
 CONFIG_MAPS = namespace_path("default", "configmaps")
@@ -30,7 +31,7 @@ FILLERS_PER_MEGABYTE = 80
 
 
 def run(*command: str) -> str:
-    done = subprocess.run(command, capture_output=True, text=True)
+    done = subprocess.run(command, check=False, capture_output=True, text=True)
     equal(done.returncode, 0, f"{' '.join(command[:3])}: {done.stderr[-2000:]}")
     return done.stdout
 
@@ -95,7 +96,7 @@ class Store:
 
     def is_writable(self) -> bool:
         command = [KELSON, "ctl", f"--endpoints={self.endpoints}", *self.tls.client_flags, "put", "/direct", "1"]
-        return subprocess.run(command, capture_output=True).returncode == 0
+        return subprocess.run(command, check=False, capture_output=True).returncode == 0
 
 
 class Observer:
