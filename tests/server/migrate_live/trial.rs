@@ -146,6 +146,22 @@ async fn revisions_beyond_the_request_limit_are_replayed() {
 }
 
 #[tokio::test]
+async fn revision_that_deletes_and_puts_one_key_is_replayed() {
+    use pb::request_op::Request::{RequestDeleteRange, RequestPut};
+    for program in source_programs() {
+        let scratch = Scratch::new();
+        let source = start_source(&program, &scratch).await;
+        let target = start_target(&source, &scratch, &[]).await;
+        let delete_all = pb::DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false };
+        let put = pb::PutRequest { key: "/first".into(), ..Default::default() };
+        let ops = [RequestDeleteRange(delete_all), RequestPut(put)].map(|op| pb::RequestOp { request: Some(op) });
+        source.client().await.kv().txn(pb::TxnRequest { success: ops.into(), ..Default::default() }).await.unwrap();
+        let summary = text(KELSON, &["migrate", "--from", &source.url, "--to", &target.url, "--finish"]);
+        assert!(summary.contains("revision 3, with the same hash"), "{summary}");
+    }
+}
+
+#[tokio::test]
 async fn mistaken_addresses_change_nothing() {
     let scratch = Scratch::new();
     let alias = free_url();

@@ -199,7 +199,12 @@ impl Kv {
     /// not committed in time.
     pub async fn txn(&self, credentials: &Credentials, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
         let _permit = self.quota.admit(quota::txn_cost(&request)).await?;
-        validate::txn(&request, &self.limits)?;
+        match validate::txn(&request, &self.limits) {
+            // etcd's check misses a deletion without an upper bound, so a source's revision can
+            // change a key twice.
+            Err(validate::Error::DuplicateKey) if credentials.is_replicator() => {}
+            checked => checked?,
+        }
         let (revision, mut response) = if let Some(serializable) = read_only_mode(&request) {
             let view = self.view(serializable).await?;
             let to_rpc_error = |error| self.access.map_denial(credentials, error);
