@@ -477,6 +477,11 @@ async fn write_until_refused(client: Client) -> i64 {
             assert!(reasons.iter().any(|reason| status.message().contains(reason)), "{status}");
             return number - 1;
         }
+        // An unoptimized target on a busy machine cannot keep up with etcd, and `--finish` waits
+        // for a lag below 10,000 revisions.
+        if number > 2000 {
+            tokio::time::sleep(LOOK_PAUSE * 10).await;
+        }
     }
     unreachable!("numbers do not end")
 }

@@ -5,7 +5,7 @@ use kelson::proto::etcdserverpb as pb;
 use super::connection::Connection;
 use super::error::{Error, Result};
 use super::fence::{self, Access};
-use super::follower::{Feed, Follower, REPORT_INTERVAL, Schedule};
+use super::follower::{Feed, Follower, LAG_REVISIONS_MAX, REPORT_INTERVAL, Schedule};
 use super::target::{LeaseCheck, Target};
 use super::verify::Verified;
 use crate::args::print_stderr;
@@ -42,12 +42,12 @@ async fn finish_frozen<T: Target>(
     if Access::read(&feed.source).await?.allows_lockout() {
         fence::root_password(&feed.source)?;
     }
-    follower.follow_to_present(feed).await?;
     follower.target.check_users(&feed.source).await?;
-    if !*may_be_frozen {
-        follower.verify(feed).await?;
-        follower.minimize_lag(feed).await?;
+    // A target that is slower than the source catches up only after the freeze.
+    while follower.lag(feed).await? > LAG_REVISIONS_MAX {
+        follower.step(feed).await?;
     }
+    follower.minimize_lag(feed).await?;
 
     let hint = fence::removal_hint(&follower.source);
     if !std::mem::replace(may_be_frozen, true) {

@@ -23,6 +23,8 @@ use crate::args::print_stderr;
 pub const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Interval between progress lines, and between repetitions of a warning.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum lag, in revisions, at which a cutover begins.
+pub const LAG_REVISIONS_MAX: i64 = 10_000;
 /// Interval between polls of the source's revision and compacted revision.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Limits after which watch events are applied, even if more are ready. Polls wait for a batch.
@@ -224,11 +226,7 @@ impl<T: Target> Follower<T> {
     pub async fn catch_up(&mut self, feed: &mut Feed) -> Result<()> {
         let goal = self.source_revision(feed).await?;
         while self.target.revision() < goal {
-            match tokio::time::timeout(POLL_INTERVAL, feed.watch.next()).await {
-                Ok(response) => self.apply(feed, response).await?,
-                // A member that has lost its quorum keeps its watches open.
-                Err(_) => self.source_revision(feed).await.map(drop)?,
-            }
+            self.apply_next(feed).await?;
         }
         if feed.comparison.is_none() {
             self.follow_compaction(feed).await?;
@@ -236,18 +234,33 @@ impl<T: Target> Follower<T> {
         Ok(())
     }
 
-    /// Catches up repeatedly, so that little is left to copy once clients wait. Under continuous
-    /// writes the lag never reaches zero, so it stops when the rounds no longer get shorter.
-    pub async fn minimize_lag(&mut self, feed: &mut Feed) -> Result<()> {
+    /// Applies batches for as long as each one reduces the lag, so that little is left to copy once
+    /// clients wait. Under continuous writes the lag never reaches zero. Returns what remains.
+    pub async fn minimize_lag(&mut self, feed: &mut Feed) -> Result<i64> {
         let mut previous = i64::MAX;
         loop {
-            let before = self.target.revision();
-            self.catch_up(feed).await?;
-            let copied = self.target.revision() - before;
-            if copied == 0 || copied >= previous {
-                return Ok(());
+            let lag = self.lag(feed).await?;
+            if lag == 0 || lag >= previous {
+                return Ok(lag);
             }
-            previous = copied;
+            previous = lag;
+            let before = self.target.revision();
+            while self.target.revision() == before {
+                self.apply_next(feed).await?;
+            }
+        }
+    }
+
+    /// Returns the number of revisions that the target lacks.
+    pub async fn lag(&self, feed: &Feed) -> Result<i64> {
+        Ok(self.source_revision(feed).await? - self.target.revision())
+    }
+
+    async fn apply_next(&mut self, feed: &mut Feed) -> Result<()> {
+        match tokio::time::timeout(POLL_INTERVAL, feed.watch.next()).await {
+            Ok(response) => self.apply(feed, response).await,
+            // A member that has lost its quorum keeps its watches open.
+            Err(_) => self.source_revision(feed).await.map(drop),
         }
     }
 

@@ -8,7 +8,7 @@ use super::proxy::Proxy;
 use super::side::Side;
 use super::{active, streams};
 use crate::cmd::migrate::error::{Error, Result};
-use crate::cmd::migrate::follower::{Feed, Follower};
+use crate::cmd::migrate::follower::{Feed, Follower, LAG_REVISIONS_MAX};
 use crate::cmd::migrate::replay::Replayer;
 use crate::cmd::migrate::replay::keeper::{self, Keeper};
 use crate::cmd::migrate::target::{LeaseCheck, Target};
@@ -46,9 +46,8 @@ impl Attempt {
         finish::require_data(&feed.source).await?;
         follower.target.require_ready().await?;
         active::require_servable(&feed.source, has_certificate).await?;
-        follower.follow_to_present(feed).await?;
         follower.target.check_users(&feed.source).await?;
-        follower.follow_to_present(feed).await?;
+        close_gap(follower, feed).await?;
         let verified = follower.verify(feed).await?;
 
         let members = follower.source.survey(MEMBER_GRACE).await?;
@@ -63,8 +62,9 @@ impl Attempt {
         let keeper = Keeper::start(follower.source.clone());
         keeper::renew_all(&feed.source).await?;
         *proxy.chosen_lease_ids.lock() = Some(BTreeSet::new());
-        follower.catch_up(feed).await?;
+        close_gap(follower, feed).await?;
         follower.target.sync_leases(&feed.source, LeaseCheck::All).await?;
+        close_gap(follower, feed).await?;
         follower.minimize_lag(feed).await?;
         Ok(Self { verified, keeper, warnings, may_be_frozen: false, step: "" })
     }
@@ -108,5 +108,15 @@ impl Attempt {
         result.unwrap_or_else(|_| {
             Err(Error::Unavailable(format!("--hold-timeout of {timeout:?} passed while {}", self.step)))
         })
+    }
+}
+
+/// Catches up, or fails if the other side is too slow for that ever to end.
+async fn close_gap(follower: &mut Follower<Replayer>, feed: &mut Feed) -> Result<()> {
+    match follower.minimize_lag(feed).await? {
+        ..=LAG_REVISIONS_MAX => follower.catch_up(feed).await,
+        lag => Err(Error::Unavailable(format!(
+            "the other side is {lag} revisions behind, and is not catching up: try again when there are fewer writes"
+        ))),
     }
 }
