@@ -40,6 +40,7 @@ pub fn spill(store: &Store, dir: &Arc<DataFiles>) -> io::Result<()> {
     if store.unflushed_bytes() >= dir.file_bytes() {
         while !store.compact_slice(store.revision(), COMPACTION_STEP_KEYS).done {}
         flush(store, &store.unflushed(), dir, 0)?;
+        store.files().iter().filter(|file| file.needs_weighing()).try_for_each(|file| file.weigh_records())?;
         while let Some(files) = gc::select(&store.files(), dir, Effort::Normal) {
             gc::rewrite(store, files, dir)?;
             dir.remove_unused();

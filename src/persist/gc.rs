@@ -31,7 +31,8 @@ pub enum Effort {
 /// need no free space.
 pub fn select<'a>(files: &'a [Arc<DataFile>], dir: &DataFiles, effort: Effort) -> Option<&'a [Arc<DataFile>]> {
     let garbage: Vec<u64> = files.iter().map(|file| file.garbage_bytes()).collect();
-    let (live, target) = (|pos: usize| files[pos].bytes() - garbage[pos], dir.file_bytes() as u64);
+    let live = |pos: usize| files[pos].bytes() - garbage[pos];
+    let target = dir.file_bytes() as u64;
     let is_small = |pos: usize| live(pos) < target / SMALL_DIVISOR;
     let has_excess = garbage.iter().sum::<u64>() * TOTAL_GARBAGE_DIVISOR > files.iter().map(|file| file.bytes()).sum();
     let divisor = match effort {

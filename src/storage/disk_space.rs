@@ -138,6 +138,11 @@ impl DiskSpace {
         shortage
     }
 
+    /// Returns the space on the state's file system that optional data may take.
+    pub fn state_headroom_bytes(&self) -> u64 {
+        if self.is_low() { 0 } else { self.writable_bytes() }
+    }
+
     /// Returns the space that client writes may take after the last poll.
     pub fn writable_bytes(&self) -> u64 {
         self.writable_bytes.load(Ordering::Relaxed)

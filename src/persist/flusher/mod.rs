@@ -1,13 +1,19 @@
 //! The flusher: the thread that writes a running member's data files and manifests, and carries out
-//! compactions. No request waits for it, except in a write stall. This file is its handle, and
-//! `worker` is its loop.
+//! compactions. No request waits for it, except in a write stall. This file is its handle,
+//! `worker` is its loop, and each other module is one of its jobs.
 //!
-//! A failure only delays the purging of the WAL, which has everything that the manifest lacks.
+//! A failure loses nothing, because the WAL has everything that the manifest lacks. The job is
+//! retried, and [`WriteFailures`] tells when the member must give up.
 
+mod collection;
+mod commit;
+mod compaction;
+mod repair;
 mod worker;
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
@@ -15,13 +21,16 @@ use tokio::sync::{oneshot, watch};
 use super::LiveState;
 use super::index::Index;
 use super::snapshot::Snapshots;
+use super::write_failures::WriteFailures;
 use crate::base::blocking::{Notifier, WorkerLoop};
 use crate::base::pending_io::PendingIo;
 use crate::config::CompactionPauses;
+use crate::storage::data_file::DataFiles;
 use crate::storage::disk_space::DiskSpace;
 
 /// Published as the compacted revision when the thread exits.
 const EXITED: i64 = i64::MAX;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A shared handle to the flusher.
 #[derive(Clone)]
@@ -37,8 +46,21 @@ struct Shared {
     wake: Notifier,
     /// The revision up to which compacted versions have been dropped.
     compacted: watch::Sender<i64>,
-    last_error: Mutex<Option<String>>,
+    failures: WriteFailures,
     thread: Mutex<Option<WorkerLoop>>,
+}
+
+/// The parts of a member on which the jobs work.
+struct Context {
+    shared: Arc<Shared>,
+    live: Arc<LiveState>,
+    disk_space: Arc<DiskSpace>,
+}
+
+impl Context {
+    fn dir(&self) -> &Arc<DataFiles> {
+        self.shared.snapshots.dir()
+    }
 }
 
 type Waiter = oneshot::Sender<io::Result<()>>;
@@ -55,8 +77,17 @@ struct Requests {
 impl Flusher {
     /// Creates the flusher of `snapshots`. `pauses` are the pauses between compaction batches.
     pub fn new(snapshots: Snapshots, index: Index, pauses: Option<CompactionPauses>) -> Self {
-        let (pending_io, requests, wake, compacted, last_error, thread) = Default::default();
-        Self(Arc::new(Shared { snapshots, index, pauses, pending_io, requests, wake, compacted, last_error, thread }))
+        Self(Arc::new(Shared {
+            snapshots,
+            index,
+            pauses,
+            pending_io: PendingIo::default(),
+            requests: Mutex::default(),
+            wake: Notifier::default(),
+            compacted: watch::Sender::default(),
+            failures: WriteFailures::default(),
+            thread: Mutex::default(),
+        }))
     }
 
     /// Starts the thread, and that of the index.
@@ -65,7 +96,7 @@ impl Flusher {
     /// Fails if a thread cannot be spawned.
     pub fn start(&self, live: Arc<LiveState>, disk_space: Arc<DiskSpace>) -> io::Result<()> {
         self.0.index.start(self.0.snapshots.clone(), disk_space.clone())?;
-        let worker = worker::Worker::new(self.0.clone(), live, disk_space);
+        let worker = worker::Worker::new(Context { shared: self.0.clone(), live, disk_space });
         *self.0.thread.lock() = Some(WorkerLoop::start("flusher", worker.run())?);
         Ok(())
     }
@@ -82,7 +113,17 @@ impl Flusher {
 
     /// Returns the error of the last attempt to write, if it failed.
     pub fn last_error(&self) -> Option<String> {
-        self.0.last_error.lock().clone()
+        self.0.failures.message()
+    }
+
+    /// Returns the member's failing writes.
+    pub fn failures(&self) -> &WriteFailures {
+        &self.0.failures
+    }
+
+    /// Returns the revision up to which compacted versions have been dropped.
+    pub fn compacted_revision(&self) -> i64 {
+        *self.0.compacted.borrow()
     }
 
     /// Makes the thread look for work now.

@@ -121,7 +121,8 @@ impl Committer {
             file.set_committed(true);
             self.files.push(file.clone());
         }
-        (self.sequence, self.key_id) = (self.sequence.saturating_add(1), None);
+        self.sequence = self.sequence.saturating_add(1);
+        self.key_id = None;
         let stored =
             StoredManifest { sequence: self.sequence, incarnation: self.incarnation, ..manifest.stored.clone() };
         self.key_id = Some(stored.write(dir)?);

@@ -9,6 +9,7 @@
 mod block_index;
 mod cache;
 pub mod format;
+mod garbage;
 mod reader;
 mod salvage;
 #[cfg(test)]

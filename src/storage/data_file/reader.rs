@@ -1,4 +1,4 @@
-//! Reads one data file, and tracks which of its records compaction has dropped.
+//! Reads one data file.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,6 +14,7 @@ use prost::Message;
 
 use super::block_index::BlockIndex;
 use super::format::{self, Framing, Item, KEY_FRAME, LENGTH_BYTES, PREAMBLE};
+use super::garbage::{Garbage, is_dead};
 use super::{DataFiles, FileMeta, SUSPECT, invalid, is_data_loss, with_path};
 use crate::proto::keys::WrappedKey;
 use crate::proto::{Record, RecordSource, Revision, Version};
@@ -121,25 +122,10 @@ impl Frames {
 pub struct DataFile {
     pub(super) frames: Frames,
     pub(super) index: BlockIndex,
-    garbage: Mutex<Garbage>,
+    pub(super) garbage: Mutex<Garbage>,
     /// True while a manifest on the disk may name the file.
     is_committed: AtomicBool,
     is_damaged: AtomicBool,
-}
-
-/// The records that compaction has dropped.
-#[derive(Default)]
-struct Garbage {
-    /// One bit per ordinal, least significant first. Trailing zero bytes may be omitted.
-    bitmap: Vec<u8>,
-    records: usize,
-    /// Their share of the record blocks.
-    bytes: u64,
-}
-
-/// Returns true if `ordinal` is set in a bitmap of dead records.
-pub(super) fn is_dead(bitmap: &[u8], ordinal: usize) -> bool {
-    bitmap.get(ordinal / 8).is_some_and(|byte| byte >> (ordinal % 8) & 1 == 1)
 }
 
 impl DataFile {
@@ -174,7 +160,7 @@ impl DataFile {
 
     /// Returns the memory that the open file uses.
     pub fn memory_bytes(&self) -> u64 {
-        (size_of::<Self>() + self.index.memory_bytes()) as u64
+        (size_of::<Self>() + self.index.memory_bytes() + self.garbage.lock().memory_bytes()) as u64
     }
 
     /// Returns the revision of the first record.
@@ -224,44 +210,6 @@ impl DataFile {
     /// its last handle is dropped.
     pub fn set_committed(&self, is_committed: bool) {
         self.is_committed.store(is_committed, Ordering::Release);
-    }
-
-    /// Records that compaction has dropped the version at `revision`, which must be in this file.
-    pub fn mark_dead(&self, revision: Revision) {
-        self.mark(&mut self.garbage.lock(), self.index.find(revision).expect("a flushed version is in its file"));
-    }
-
-    fn mark(&self, garbage: &mut Garbage, ordinal: usize) {
-        debug_assert!(!is_dead(&garbage.bitmap, ordinal), "a version is dropped once");
-        garbage.bitmap.resize(garbage.bitmap.len().max(ordinal / 8 + 1), 0);
-        garbage.bitmap[ordinal / 8] |= 1 << (ordinal % 8);
-        let block = self.index.block_of(ordinal);
-        garbage.records += 1;
-        garbage.bytes += self.index.block_bytes(block).div_ceil(self.index.ordinals(block).len() as u64);
-    }
-
-    /// Returns the bitmap of dead records, for a manifest.
-    pub fn dead(&self) -> Vec<u8> {
-        self.garbage.lock().bitmap.clone()
-    }
-
-    /// Replaces the dead records with those in a manifest's bitmap.
-    pub fn set_dead(&self, bitmap: &[u8]) {
-        let mut garbage = Garbage::default();
-        let ordinals = 0..self.index.record_count().min(bitmap.len() * 8);
-        ordinals.filter(|ordinal| is_dead(bitmap, *ordinal)).for_each(|ordinal| self.mark(&mut garbage, ordinal));
-        *self.garbage.lock() = garbage;
-    }
-
-    /// Estimates the bytes that a rewrite would free. Equals [`DataFile::bytes`] exactly if every
-    /// record is dead, and 0 exactly if none is.
-    pub fn garbage_bytes(&self) -> u64 {
-        let (garbage, records) = (self.garbage.lock(), self.index.record_count());
-        if garbage.records == records {
-            return self.bytes();
-        }
-        let overhead = self.bytes() - self.index.bytes_before(self.index.record_blocks);
-        (garbage.bytes + overhead / records as u64 * garbage.records as u64).min(self.bytes() - 1)
     }
 
     fn offset(&self, block: usize) -> u64 {

@@ -5,7 +5,8 @@ use std::io;
 use std::sync::Arc;
 
 use super::format::{self, Item};
-use super::reader::{Frames, is_dead};
+use super::garbage::is_dead;
+use super::reader::Frames;
 use super::{DataFile, DataFiles, FileMeta, is_data_loss};
 use crate::proto::{Record, Version};
 

@@ -10,7 +10,7 @@ use prost::encoding::encode_varint;
 
 use super::block_index::BlockIndex;
 use super::format::{self, COMPRESSED_RECORDS, ENTRIES, Framing, Item, KEY_FRAME, PREAMBLE, RECORDS};
-use super::reader::is_dead;
+use super::garbage::is_dead;
 use super::{DataFile, DataFiles, EntryBlocks, FileMeta, invalid, with_path};
 use crate::base::member_scope::check_cancelled;
 use crate::base::tunable::Tunable;
@@ -163,7 +163,8 @@ impl Writer {
         let version = Version::of(revision, is_tombstone, record);
         let compresses = self.keeps_compression || self.dir.compresses();
         let file = self.file_for(&version, revision)?;
-        if file.compresses != compresses {
+        // A large record gets its own block, so that reading its neighbours does not read it too.
+        if file.compresses != compresses || version.size as usize >= BLOCK_BYTES.get() {
             file.finish_block()?;
             file.compresses = compresses;
         }
