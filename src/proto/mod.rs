@@ -7,6 +7,7 @@
 mod codec;
 mod record_buf;
 mod record_loader;
+mod record_ref;
 #[cfg_attr(not(feature = "full"), path = "redact/absent.rs")]
 pub mod redact;
 pub mod txn;
@@ -26,7 +27,8 @@ use record_buf::RecordBuf;
 
 pub use codec::Codec;
 pub use record_buf::RecordSource;
-pub use record_loader::{HasRecords, Loader, load_response, unreadable_status};
+pub use record_loader::{HasRecords, Loader, load_records, load_response, unreadable_status};
+pub use record_ref::RecordRef;
 pub use version::{Revision, Version, take_varint};
 
 /// etcd's package `mvccpb`; its `KeyValue` is [`Record`].

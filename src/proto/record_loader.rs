@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use tonic::Status;
 
 use super::etcdserverpb::response_op::Response as Op;
-use super::{Record, etcdserverpb as pb};
+use super::{Record, RecordRef, etcdserverpb as pb};
 use crate::base::file_reads::{self, ReadKind};
 
 /// The record bytes that one poll loads from the caches, which takes up to a millisecond.
@@ -66,6 +66,28 @@ impl Loader {
         let mut loader = Self::default();
         poll_fn(|cx| loader.poll_load(cx, records.iter_mut().map(|record| &mut **record))).await
     }
+}
+
+/// Loads `records`: inline if they are cached, and otherwise on the blocking pool.
+///
+/// # Errors
+/// Fails if a record is unreadable.
+pub async fn load_records(mut records: Vec<RecordRef>) -> Result<Vec<Record>, Status> {
+    let mut bytes = 0;
+    for record in records.iter_mut().filter(|record| record.is_stored()) {
+        // A failed attempt starts readahead, so the reads of the missing records overlap.
+        if let Some(loaded) = record.try_load() {
+            *record = RecordRef::Loaded(loaded);
+        }
+        bytes += RECORD_COST_BYTES + record.size();
+        if bytes >= INLINE_BYTES_MAX {
+            break;
+        }
+    }
+    let must_wait = records.iter().any(RecordRef::is_stored);
+    let load = move || records.iter().map(RecordRef::load).collect::<io::Result<_>>().ok();
+    let loaded = if must_wait { file_reads::read(ReadKind::Records, load).await.ok().flatten() } else { load() };
+    loaded.ok_or_else(unreadable_status)
 }
 
 /// Returns the status for a request that needed an unreadable record. Clients retry it elsewhere.

@@ -243,6 +243,7 @@ impl Store {
             if request.revision > data.revision {
                 return Err(Error::FutureRevision);
             }
+            self.holds.pin_below(request.revision, data);
             data.compact_revision = request.revision;
             Ok(Response::Compact)
         })

@@ -37,5 +37,6 @@ pub use mvcc::write_txn::OpCounts;
 pub use permission::Authorizer;
 pub use store::compaction::CompactSlice;
 pub use store::flush::Unflushed;
+pub use store::hold::{Eviction, Hold};
 pub use store::memory_usage::MemoryUsage;
 pub use store::{CompactedAt, Sizes, Store};

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 
 use crate::base::tunable::Tunable;
-use crate::proto::{Record, Revision, Version};
+use crate::proto::{Record, RecordRef, Revision, Version};
 use crate::state::{Change, EventBatch, SharedBatch};
 use crate::storage::data_file::DataFile;
 
@@ -120,6 +120,15 @@ impl Records {
         match self.batch(version.main) {
             Some(batch) => batch.changes[version.sub as usize].record.clone(),
             None => Record::stored(self.file_of(&version).clone(), version),
+        }
+    }
+
+    /// Finds the record of a retained version. Reads no file.
+    #[inline]
+    pub fn locate(&self, version: Version) -> RecordRef {
+        match self.batch(version.main) {
+            Some(batch) => RecordRef::Loaded(batch.changes[version.sub as usize].record.clone()),
+            None => RecordRef::Stored(self.file_of(&version).clone(), version),
         }
     }
 

@@ -13,7 +13,7 @@
 
 pub mod compaction;
 pub mod flush;
-
+pub mod hold;
 pub mod memory_usage;
 pub mod restore;
 
@@ -68,6 +68,8 @@ pub struct Store {
     pub(in crate::state) data: RwLock<StoreData>,
     /// Replaced under `writer`, and read without a lock.
     pub(in crate::state) auth: AuthStore,
+    /// The revisions that responses are still reading.
+    pub(in crate::state) holds: hold::Holds,
 }
 
 /// The state that readers share with the writer.
@@ -127,7 +129,7 @@ impl Store {
 
     pub(in crate::state) fn from_parts(leases: Leases, data: StoreData, auth: Auth) -> Self {
         let (leases, data) = (RwLock::new(leases), RwLock::new(data));
-        Self { writer: Mutex::default(), leases, data, auth: AuthStore::new(auth) }
+        Self { writer: Mutex::default(), leases, data, auth: AuthStore::new(auth), holds: hold::Holds::default() }
     }
 
     /// Atomically replaces the state with `other`, as when installing a snapshot. Existing views
@@ -152,6 +154,7 @@ impl Store {
             data.revision,
             data.compact_revision
         );
+        self.holds.pin_below(other_data.compact_revision, &data);
         other_data.sizes.put_bytes = data.sizes.put_bytes;
         other_data.generation = data.generation + 1;
         let auth = AuthStore::new(Auth::clone(&self.auth.load()));
@@ -162,6 +165,7 @@ impl Store {
             leases: RwLock::new(std::mem::replace(&mut *leases, other_leases)),
             data: RwLock::new(std::mem::replace(&mut *data, other_data)),
             auth,
+            holds: hold::Holds::default(),
         }
     }
 

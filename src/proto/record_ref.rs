@@ -1,0 +1,61 @@
+//! References to records that may be in a data file. A [`Record`] is always in memory. A
+//! [`RecordRef`] gives no access to the key or the value, so every read of a file is an explicit call.
+
+use std::io;
+use std::sync::Arc;
+
+use super::{Record, RecordSource, Version};
+use crate::base::member_scope;
+
+/// The location of a record. It keeps a data file from being deleted, so do not hold it while waiting
+/// for a client: keep the [`Version`], and locate it again.
+#[derive(Clone)]
+pub enum RecordRef {
+    /// The record is in memory.
+    Loaded(Record),
+    /// The record of this version is in this file.
+    Stored(Arc<dyn RecordSource>, Version),
+}
+
+impl RecordRef {
+    /// Returns the encoded size of the record.
+    #[inline]
+    pub fn size(&self) -> usize {
+        match self {
+            Self::Loaded(record) => record.size(),
+            Self::Stored(_, version) => version.size as usize,
+        }
+    }
+
+    /// Returns true if the record is only in a file.
+    #[inline]
+    pub fn is_stored(&self) -> bool {
+        matches!(self, Self::Stored(..))
+    }
+
+    /// Returns the record, unless that needs a wait for the disk.
+    #[inline]
+    pub fn try_load(&self) -> Option<Record> {
+        match self {
+            Self::Loaded(record) => Some(record.clone()),
+            Self::Stored(source, version) => source.try_read(version),
+        }
+    }
+
+    /// Returns the record. Blocks.
+    ///
+    /// # Errors
+    /// See [`RecordSource::read`].
+    pub fn load(&self) -> io::Result<Record> {
+        match self {
+            Self::Loaded(record) => Ok(record.clone()),
+            Self::Stored(source, version) => source.read(version),
+        }
+    }
+
+    /// Like [`RecordRef::load`], for a caller that has no correct result without the record. A failure
+    /// is [fatal](member_scope::fatal).
+    pub fn must_load(&self) -> Record {
+        self.load().unwrap_or_else(|error| member_scope::fatal(&error.to_string()))
+    }
+}
