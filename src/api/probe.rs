@@ -217,10 +217,12 @@ impl Probe for NodeProbe {
             let reason = "etcdserver: initial corruption check is in progress".to_owned();
             return Box::pin(std::future::ready(Err(reason)));
         }
-        let view = self.node.store().view();
-        let request = pb::RangeRequest { key: "\0".into(), limit: 1, ..pb::RangeRequest::default() };
-        let read = view.range(&request).map(drop).map_err(|error| format!("etcdserver: mvcc: {error}"));
-        Box::pin(std::future::ready(read))
+        Box::pin(async {
+            self.node.wait_for_index().await.map_err(|error| error.to_string())?;
+            let view = self.node.store().view();
+            let request = pb::RangeRequest { key: "\0".into(), limit: 1, ..pb::RangeRequest::default() };
+            view.range(&request).map(drop).map_err(|error| format!("etcdserver: mvcc: {error}"))
+        })
     }
 
     fn raft_status(&self) -> RaftStatus {
@@ -312,7 +314,11 @@ fn refresh_node_gauges(metrics: &Metrics, node: &Node) {
 
 fn refresh_prefix_gauges(metrics: &Metrics, node: &Node) {
     // Scrapes are unauthenticated, so key names are hidden when authentication is enabled.
-    let usages = if node.store().auth().load().is_enabled() { Vec::new() } else { prefix_usage(node) };
+    let usages = if node.store().auth().load().is_enabled() || node.store().is_unloaded() {
+        Vec::new()
+    } else {
+        prefix_usage(node)
+    };
     metrics.prefixes.set(usages.iter().take(PREFIXES_MAX).map(|usage| {
         let counts = [usage.keys, usage.bytes, usage.writes, usage.watchers];
         (&usage.name, counts)

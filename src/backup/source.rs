@@ -71,7 +71,7 @@ impl BackupSource {
     pub fn write_base_backup(&self, disk: &Arc<dyn Disk>, path: &Path) -> io::Result<(u64, TimeMark)> {
         let state = StateView::capture(&self.storage.state);
         let index = state.applied_state.log_id.map_or(0, |id| id.index);
-        let mark = self.time_mark_of(&state.applied_state, state.view.revision());
+        let mark = self.time_mark_of(&state.applied_state, state.meta.revision);
         let bytes = self.storage.state.record_bytes();
         self.storage.snapshots.export_throttled(&state, disk, path, bytes, &self.storage.state.clock)?;
         Ok((index, mark))

@@ -60,11 +60,18 @@ pub struct Host {
 pub(super) struct Memory {
     pub limit_bytes: AtomicU64,
     pub hot_bytes: AtomicU64,
+    pub is_tight: AtomicBool,
+    pub reader_bytes: AtomicU64,
 }
 
 impl State {
     const fn new(is_embedded: bool, host: Option<Arc<Host>>) -> Self {
-        let memory = Memory { limit_bytes: AtomicU64::new(u64::MAX), hot_bytes: AtomicU64::new(u64::MAX) };
+        let memory = Memory {
+            limit_bytes: AtomicU64::new(u64::MAX),
+            hot_bytes: AtomicU64::new(u64::MAX),
+            is_tight: AtomicBool::new(false),
+            reader_bytes: AtomicU64::new(0),
+        };
         let read_queues = [ReadQueue::new(), ReadQueue::new()];
         Self { is_embedded, host, memory, read_queues, failure: OnceLock::new(), failed: Notify::const_new() }
     }
@@ -80,7 +87,7 @@ impl Drop for Entered {
 }
 
 impl MemberScope {
-    fn new(is_embedded: bool) -> Self {
+    pub(crate) fn new(is_embedded: bool) -> Self {
         Self(Some(Arc::new(State::new(is_embedded, with(|outer| outer.state().host.clone())))))
     }
 

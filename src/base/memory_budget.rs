@@ -8,7 +8,7 @@
 
 use std::sync::atomic::Ordering;
 
-use super::member_scope;
+use super::member_scope::{self, MemberScope};
 
 const MIB: u64 = 1 << 20;
 
@@ -48,6 +48,12 @@ pub const INDEX_BACKEND: MemoryBudget = MemoryBudget::new(16, 4 * MIB, 32 * MIB)
 pub const LARGE_INDEX_BACKEND: MemoryBudget = MemoryBudget::new(32, 0, 1024 * MIB);
 /// The cache of blocks read from data files, unless [`hot_bytes`] is set.
 pub const BLOCK_CACHE: MemoryBudget = MemoryBudget::new(16, MIB, 32 * MIB);
+/// Each cache while memory [is tight](is_tight).
+const TIGHT_CACHE: MemoryBudget = MemoryBudget::new(256, MIB, u64::MAX);
+/// The versions that a hash sorts at a time.
+pub const SORTED_VERSIONS: MemoryBudget = MemoryBudget::new(32, MIB, u64::MAX);
+/// The chunks of one snapshot download that wait for their clients.
+pub const SNAPSHOT_CHUNKS: MemoryBudget = MemoryBudget::new(256, MIB, 4 * MIB);
 /// The history that one flush writes.
 pub const FLUSH: MemoryBudget = MemoryBudget::new(32, MIB, 16 * MIB);
 /// The index of changed keys that resuming watchers share.
@@ -95,12 +101,57 @@ pub fn hot_bytes() -> Option<u64> {
     (bytes != 0 && bytes != u64::MAX).then_some(bytes)
 }
 
+/// Returns true while the current member is so close to its [`RESERVE`] that its caches must shrink.
+#[inline]
+pub fn is_tight() -> bool {
+    member_scope::with(|scope| scope.memory().is_tight.load(Ordering::Relaxed))
+}
+
+/// Sets [`is_tight`]. Called by the memory guard.
+pub fn set_tight(is_tight: bool) {
+    member_scope::with(|scope| scope.memory().is_tight.store(is_tight, Ordering::Relaxed));
+}
+
+/// Returns the size that no cache may exceed at present, whatever its own budget.
+#[inline]
+pub fn cache_bytes_max() -> usize {
+    if is_tight() { TIGHT_CACHE.bytes() } else { usize::MAX }
+}
+
+/// Memory that a reader takes from the [`RESERVE`] until this is dropped. It does not count toward
+/// rejecting writes.
+#[must_use]
+pub struct ReaderBytes {
+    scope: MemberScope,
+    bytes: u64,
+}
+
+impl ReaderBytes {
+    /// Records `bytes` for the current member.
+    pub fn new(bytes: usize) -> Self {
+        let scope = MemberScope::current();
+        scope.memory().reader_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        Self { scope, bytes: bytes as u64 }
+    }
+
+    /// Returns the sum over the current member's readers.
+    pub fn total() -> u64 {
+        member_scope::with(|scope| scope.memory().reader_bytes.load(Ordering::Relaxed))
+    }
+}
+
+impl Drop for ReaderBytes {
+    fn drop(&mut self) {
+        self.scope.memory().reader_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     /// Each budget with its row label in the manual.
-    const DOCUMENTED: [(&str, MemoryBudget); 13] = [
+    const DOCUMENTED: [(&str, MemoryBudget); 16] = [
         ("Reserve (writes are rejected below it)", RESERVE),
         ("Unflushed history", HISTORY),
         ("Unread responses", UNREAD_RESPONSES),
@@ -111,6 +162,9 @@ mod tests {
         ("Backend cache", INDEX_BACKEND),
         ("Backend cache with millions of entries", LARGE_INDEX_BACKEND),
         ("Block cache", BLOCK_CACHE),
+        ("Each cache while memory is tight", TIGHT_CACHE),
+        ("Versions that a hash sorts", SORTED_VERSIONS),
+        ("Chunks per snapshot download", SNAPSHOT_CHUNKS),
         ("History per flush", FLUSH),
         ("Change index for resuming watchers", WATCH_CHANGE_INDEX),
         ("Audit log queue", AUDIT),

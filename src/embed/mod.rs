@@ -242,6 +242,7 @@ impl Server {
         // Load the TLS files early to fail fast, because reading the data may be slow.
         let transports = Transports::open(&config, &clock)?;
         let certificates = ExpiryMonitor::new(tls::Inventory::new(&config, &transports, "--discovery-"), clock.clone());
+        set_limit(config.memory_limit_bytes);
         if needs_import {
             let migrated = blocking::spawn(move || etcd_import::migrate(&config).map(|()| config));
             config = migrated.await.map_err(io::Error::other)??;
@@ -257,7 +258,6 @@ impl Server {
         let tokens = Tokens::open(&config, clock.clone())?;
         let metrics = Arc::new(Metrics::new(&config));
         certificates.export_to(&metrics);
-        set_limit(config.memory_limit_bytes);
         memory_budget::set_hot_bytes(config.hot_bytes);
         let open = || {
             let (config, metrics, clock) = (config.clone(), metrics.clone(), clock.clone());

@@ -17,10 +17,11 @@ pub(super) async fn run(node: Arc<Node>) {
         let (compaction, revision) = storage.state.compactions.next().await;
         let started = node.meter().clock.now();
         let (hash, dropped) = match compaction {
-            PendingCompaction::Applied(view) => {
+            PendingCompaction::Applied(scan) => {
                 let dropped = compacted_keys.get();
-                let hash = crate::base::blocking::spawn(move || view.hash_before_compaction(revision)).await;
-                (hash.ok().and_then(Result::ok), dropped)
+                let store = node.store().clone();
+                let hash = crate::base::blocking::spawn(move || store.hash_before_compaction(&scan, revision)).await;
+                (hash.ok().flatten(), dropped)
             }
             // A resumed compaction is the first in this process, so the counter started at 0.
             PendingCompaction::Resumed => (None, 0),

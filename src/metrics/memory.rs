@@ -109,6 +109,12 @@ impl Metrics {
         self.memory.measure.get().map_or(0, |(_, measure)| measure().iter().map(|part| part.bytes).sum())
     }
 
+    /// Measures the responses that clients have not read yet.
+    pub fn response_bytes(&self) -> u64 {
+        let parts = self.memory.measure.get().map(|(_, measure)| measure()).unwrap_or_default();
+        parts.iter().filter(|part| part.name == "answers").map(|part| part.bytes).sum()
+    }
+
     /// Renders a fresh breakdown as JSON, largest part first.
     pub(super) fn render_memory(&self) -> Bytes {
         let (Rss { anon_bytes, file_bytes }, mut parts) = self.memory.collect();

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::state::{HashKv, View};
+use crate::state::{HashKv, Scan};
 
 /// Number of hashes retained. Matches etcd's `hashStorageMaxSize`.
 const HASHES_MAX: usize = 10;
@@ -35,25 +35,28 @@ struct HashState {
     hashes: VecDeque<HashKv>,
     /// Queued compactions with their compact revisions.
     pending: VecDeque<(PendingCompaction, i64)>,
-    /// True while the first pending compaction is being hashed.
-    is_hashing: bool,
+    /// True once a task takes the pending compactions.
+    has_hasher: bool,
 }
 
 /// A compaction that has not been hashed and logged yet.
 #[derive(Clone)]
 pub(crate) enum PendingCompaction {
-    /// Applied by this process. Holds a view from before the compaction.
-    Applied(View),
+    /// Applied by this process. Its versions stay in the index until the scan is dropped.
+    Applied(Scan),
     /// Started by an earlier process that exited before finishing it.
     Resumed,
 }
 
 impl CompactionHashes {
-    /// Queues a compaction for hashing. `before` is a view from before the compaction.
-    pub(crate) fn enqueue(&self, before: View, revision: i64) {
+    /// Queues a compaction for hashing. `before` began just before the compaction.
+    pub(crate) fn enqueue(&self, before: Scan, revision: i64) {
         let mut state = self.state.lock();
         if state.pending.len() < PENDING_MAX {
-            state.pending.push_back((PendingCompaction::Applied(before), revision));
+            // Nothing would end the scan during the replay of the WAL, which must compact as it goes.
+            let compaction =
+                if state.has_hasher { PendingCompaction::Applied(before) } else { PendingCompaction::Resumed };
+            state.pending.push_back((compaction, revision));
             drop(state);
             self.changed.notify_waiters();
         } else {
@@ -69,7 +72,7 @@ impl CompactionHashes {
         self.changed.notify_waiters();
     }
 
-    /// Waits for the next pending compaction and marks it as started.
+    /// Waits for the next pending compaction.
     pub(crate) async fn next(&self) -> (PendingCompaction, i64) {
         loop {
             let changed = self.changed.notified();
@@ -80,34 +83,23 @@ impl CompactionHashes {
         }
     }
 
-    /// Starts the next pending compaction, if there is one.
+    /// Returns the next pending compaction, if there is one.
     pub(crate) fn try_next(&self) -> Option<(PendingCompaction, i64)> {
         let mut state = self.state.lock();
-        let next = state.pending.front().cloned()?;
-        state.is_hashing = matches!(next.0, PendingCompaction::Applied(_));
-        Some(next)
-    }
-
-    /// Returns true while a pre-compaction view is being hashed. Dropping versions during that time
-    /// frees nothing, because the view pins them. It would also copy every index leaf while writers
-    /// wait.
-    pub(crate) fn is_hashing(&self) -> bool {
-        self.state.lock().is_hashing
+        state.has_hasher = true;
+        state.pending.front().cloned()
     }
 
     /// Completes the compaction returned by [`CompactionHashes::next`] and stores its hash.
     pub(crate) fn finish(&self, hash: Option<HashKv>) {
         let mut state = self.state.lock();
-        let done = state.pending.pop_front();
-        state.is_hashing = false;
+        state.pending.pop_front();
         state.hashes.extend(hash);
         if state.hashes.len() > HASHES_MAX {
             state.hashes.pop_front();
         }
         drop(state);
         self.changed.notify_waiters();
-        // The view may hold the last reference to a lot of data, so drop it in the background.
-        crate::base::blocking::drop_later(done);
     }
 
     /// Waits until the compaction at `revision` is no longer pending.
@@ -141,7 +133,7 @@ mod tests {
         let compactions = CompactionHashes::default();
         let hash = |revision| HashKv { hash: revision as u32, compact_revision: revision - 1, revision };
         for revision in 1..=12 {
-            compactions.enqueue(Store::new().view(), revision);
+            compactions.enqueue(Store::new().begin_scan(), revision);
             let early = futures_util::future::join(compactions.hash(revision), async {
                 let (_, next) = compactions.next().await;
                 compactions.finish(Some(hash(next)));

@@ -20,9 +20,10 @@ use super::batcher::{Batcher, Reply};
 use super::change_logging::{self, Members};
 use super::metrics::Meter;
 use super::quota::Quota;
-use crate::base::member_scope;
+use crate::base::{blocking, member_scope};
 use crate::persist::LiveState;
 use crate::persist::applied_state::{AppliedState, ClusterMembers, LoadedState};
+use crate::persist::manifest::Manifest;
 use crate::persist::raft_types::{Entry, LogId, MemberInfo, Proposal, StoredMembership};
 use crate::proto::etcdserverpb as pb;
 use crate::state::{self, ApplyResult, Command, LeaseChange, ResponseMode, Store};
@@ -151,20 +152,48 @@ impl Applier {
     /// replacement by itself.
     pub(super) fn replace(&self, loaded: LoadedState) -> io::Result<Store> {
         let mut applied_state = self.state.applied_state.lock();
-        // Do not trust a peer's snapshot to be newer than the local state.
-        if loaded.applied_state.log_id < applied_state.log_id
-            || loaded.store.revision() < self.state.store.revision()
-            || loaded.store.compact_revision() < self.state.store.compact_revision()
+        self.check_newer(
+            &applied_state,
+            &loaded.applied_state,
+            loaded.store.revision(),
+            loaded.store.compact_revision(),
+        )?;
+        Ok(self.replace_locked(&mut applied_state, loaded))
+    }
+
+    /// Like [`Applier::replace`], but frees the old keys before it loads those of `manifest`. The
+    /// member must stop after an error. Blocks.
+    pub(super) fn reload(&self, manifest: &Manifest) -> io::Result<Store> {
+        // The lock keeps the flusher and exports from capturing a state without keys.
+        let mut applied_state = self.state.applied_state.lock();
+        let state::Meta { revision, compact_revision, .. } = manifest.meta()?;
+        self.check_newer(&applied_state, &manifest.applied_state, revision.max(1), compact_revision)?;
+        let _unloaded = self.state.store.unload();
+        blocking::trim_allocator();
+        Ok(self.replace_locked(&mut applied_state, manifest.load()?))
+    }
+
+    /// A peer's snapshot is not trusted to be newer than the local state.
+    fn check_newer(
+        &self,
+        local: &AppliedState,
+        snapshot: &AppliedState,
+        revision: i64,
+        compact_revision: i64,
+    ) -> io::Result<()> {
+        let store = &self.state.store;
+        if snapshot.log_id < local.log_id || revision < store.revision() || compact_revision < store.compact_revision()
         {
-            let reason = format!(
-                "a snapshot at {:?} is older than the state at {:?}",
-                loaded.applied_state.log_id, applied_state.log_id
-            );
+            let reason = format!("a snapshot at {:?} is older than the state at {:?}", snapshot.log_id, local.log_id);
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
+        Ok(())
+    }
+
+    fn replace_locked(&self, applied_state: &mut AppliedState, loaded: LoadedState) -> Store {
         let replaced = self.state.store.replace(loaded.store);
         *applied_state = loaded.applied_state;
-        self.publish_membership(&applied_state);
+        self.publish_membership(applied_state);
         self.publish_applied(applied_state.log_id);
         (self.on_lease)(LeaseChange::Replaced { leases: self.state.store.leases() });
         self.hub.permissions_changed();
@@ -172,7 +201,7 @@ impl Applier {
         for batcher in &self.batchers {
             batcher.fail_pending();
         }
-        Ok(replaced)
+        replaced
     }
 
     /// Returns true if these commands touch so many watched ranges that notifying them takes
@@ -230,7 +259,7 @@ impl Applier {
         for command in commands {
             let fits_quota = self.quota.allows(&self.state.store, command) || self.is_learner.load(Ordering::Acquire);
             let before = match command.split_caller().1 {
-                Command::Compact(request) => Some((self.state.store.view(), request.revision)),
+                Command::Compact(request) => Some((self.state.store.begin_scan(), request.revision)),
                 _ => None,
             };
             let auth_change = match command.split_caller() {

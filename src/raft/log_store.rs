@@ -283,7 +283,7 @@ impl LogStore {
     }
 
     /// Streams all entries in `start..end`, reading them on demand.
-    fn entries(&self, start: u64, end: u64) -> impl Stream<Item = io::Result<Entry>> + use<> {
+    pub(super) fn entries(&self, start: u64, end: u64) -> impl Stream<Item = io::Result<Entry>> + use<> {
         let chunks = stream::try_unfold((self.clone(), start), move |(store, next)| async move {
             let entries = if next < end { store.read(next, end).await? } else { Vec::new() };
             let last = entries.last().map(|last| last.log_id.index);

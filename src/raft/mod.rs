@@ -338,8 +338,9 @@ impl Node {
         applier.set_observer(parts.observer);
         parts.flusher.start(applier.state.clone(), parts.disk_space.clone()).map_err(|error| fatal(&error))?;
         let config = raft_config(&options, parts.identity.cluster_id).validate().map_err(|error| fatal(&error))?;
-        let state_machine = StateMachine::new(applier.clone(), parts.snapshots.clone(), parts.flusher.clone())
+        let mut state_machine = StateMachine::new(applier.clone(), parts.snapshots.clone(), parts.flusher.clone())
             .with_history_limit(options.history_bytes);
+        state_machine.replay(log_store.clone()).await.map_err(|error| fatal(&error))?;
         let network = Network(peers.clone(), log_store.clone(), batcher.clone());
         let raft = Raft::new(parts.identity.member_id, Arc::new(config), network, log_store.clone(), state_machine)
             .await
@@ -465,6 +466,18 @@ impl Node {
     /// follows that term's leader.
     async fn await_applied_term(&self, term: u64) -> Result<(), Error> {
         self.await_applied(|| self.applier.applied_term() >= term).await
+    }
+
+    /// Waits while the keys of an installed snapshot are loaded, during which [`Store::view`] blocks.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`].
+    pub async fn wait_for_index(&self) -> Result<(), Error> {
+        if self.store().is_unloaded() {
+            // Boxed to keep this rare path out of every read's future.
+            Box::pin(self.await_applied(|| !self.store().is_unloaded())).await?;
+        }
+        Ok(())
     }
 
     async fn await_applied(&self, is_reached: impl Fn() -> bool) -> Result<(), Error> {

@@ -285,12 +285,12 @@ impl Node {
             let _permit = install_permit.acquire().await.map_err(|_| Error::Stopped)?;
             let received = Some(snapshot.snapshot.clone())
                 .filter(|received| received.manifest.applied_state.index() > applier.applied_index());
-            read_on_own_thread(move || received.map_or(Ok(()), |received| received.preload())).await.map_err(
-                |error| {
+            read_on_own_thread(move || received.map_or(Ok(()), |received| received.preload(&applier.state.store)))
+                .await
+                .map_err(|error| {
                     tracing::warn!(%error, "rejecting a peer's snapshot");
                     Error::Fatal(format!("snapshot: {error}"))
-                },
-            )?;
+                })?;
             // The leader takes the response as an acknowledgement of the snapshot's last entry. If
             // the log has that entry, this waits until it is durable. If the log conflicts there,
             // this truncates it from there on; openraft's install would truncate acknowledged

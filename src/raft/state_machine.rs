@@ -7,11 +7,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::{Stream, TryStreamExt};
-use openraft::storage::{EntryResponder, RaftStateMachine};
-use openraft::{EntryPayload, OptionalSend};
+use openraft::storage::{EntryResponder, RaftLogStorage, RaftStateMachine};
+use openraft::{EntryPayload, LogIdOptionExt, OptionalSend};
 
 use super::applier::Applier;
-use crate::base::memory_budget;
+use super::log_store::LogStore;
+use crate::base::os::memory::ResidentSet;
+use crate::base::{member_scope, memory_budget};
 use crate::persist::applied_state::LoadedState;
 use crate::persist::flusher::Flusher;
 use crate::persist::raft_types::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
@@ -29,6 +31,8 @@ const STALL_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum polls per entry. The entry is then applied regardless, because it may be the compaction
 /// that frees memory.
 const STALL_POLLS_MAX: u32 = 20;
+/// Replaces [`STALL_POLLS_MAX`] while more history would not fit in memory.
+const OVERFLOW_POLLS_MAX: u32 = 2000;
 /// Interval between attempts to commit a received snapshot.
 const INSTALL_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -54,8 +58,32 @@ impl StateMachine {
         Self { history_bytes, ..self }
     }
 
+    /// Applies the committed entries of `log` that the state lacks. openraft would do so itself, but
+    /// it reads 64 entries at a time, whatever their size.
+    pub(super) async fn replay(&mut self, mut log: LogStore) -> io::Result<()> {
+        let (applied, _) = self.applied_state().await?;
+        let committed = log.read_committed().await?;
+        // openraft reports a gap between the state and the log.
+        if applied >= committed || applied.next_index() < log.purged().next_index() {
+            return Ok(());
+        }
+        let entries = log.entries(applied.next_index(), committed.next_index());
+        self.apply(Box::pin(entries.map_ok(|entry| (entry, None)))).await
+    }
+
+    /// Returns the memory left before the reserve. The memory guard does not run during the replay.
+    fn spare_bytes(&self) -> u64 {
+        match self.applier.spare_bytes.load(Ordering::Relaxed) {
+            u64::MAX if !member_scope::is_embedded() => {
+                let allowed_bytes = memory_budget::limit_bytes() - memory_budget::RESERVE.bytes() as u64;
+                allowed_bytes.saturating_sub(ResidentSet::current().map_or(0, |resident| resident.anon_bytes))
+            }
+            bytes => bytes,
+        }
+    }
+
     /// Waits while unflushed history exceeds both its memory budget and twice the write stall
-    /// limit. Wakes the flusher as soon as a flush is due.
+    /// limit, or does not fit in memory. Wakes the flusher as soon as a flush is due.
     async fn await_flush(&self) {
         if self.applier.state.store.unflushed_bytes() < self.snapshots.dir().file_bytes()
             || self.flusher.last_error().is_some()
@@ -64,24 +92,41 @@ impl StateMachine {
         }
         self.flusher.wake();
         let Some(history_limit) = self.history_bytes else { return };
-        for _ in 0..STALL_POLLS_MAX {
+        for poll in 0..OVERFLOW_POLLS_MAX {
             let heap_bytes = self.applier.state.store.unflushed_bytes();
-            let spare_bytes = self.applier.spare_bytes.load(Ordering::Relaxed);
+            let spare_bytes = self.spare_bytes();
             let write_stall_bytes = write_stall::write_stall_bytes(history_limit, heap_bytes, spare_bytes);
             let stall_bytes = write_stall_bytes.saturating_mul(2).max(memory_budget::APPLY_STALL_HISTORY.bytes());
-
-            if heap_bytes < stall_bytes {
+            let must_wait = heap_bytes >= stall_bytes && poll < STALL_POLLS_MAX
+                || heap_bytes >= write_stall::history_bytes_max(heap_bytes, spare_bytes);
+            if !must_wait || self.flusher.last_error().is_some() || self.snapshots.has_stopped() {
                 return;
             }
-            self.applier.progress.notify_waiters();
-            tokio::time::sleep(STALL_POLL_INTERVAL).await;
+            self.stall().await;
         }
+    }
+
+    /// Lets a compaction drop its versions first if no memory is left. A member that catches up
+    /// would otherwise hold more of them than the leader ever did.
+    async fn await_compaction(&self) {
+        for _ in 0..STALL_POLLS_MAX {
+            if !self.applier.state.store.is_compaction_pending() || self.spare_bytes() > 0 {
+                return;
+            }
+            self.flusher.wake();
+            self.stall().await;
+        }
+    }
+
+    async fn stall(&self) {
+        self.applier.progress.notify_waiters();
+        tokio::time::sleep(STALL_POLL_INTERVAL).await;
     }
 
     /// Commits a received snapshot. The disk may have filled up since the transfer, and openraft
     /// treats an error as fatal, so this waits for resources as the WAL does. Raft stores no entry
     /// or vote meanwhile, which the hang monitor reports.
-    async fn commit_received(&self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<LoadedState> {
+    async fn commit_received(&self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<Option<LoadedState>> {
         let is_shortage = |error: &io::Error| error.kind() == io::ErrorKind::StorageFull || fs::is_transient(error);
         let mut blocked = None;
         loop {
@@ -101,9 +146,17 @@ impl StateMachine {
     }
 
     async fn install(&self, meta: &SnapshotMeta, snapshot: SnapshotData) -> Result<(), io::Error> {
-        let loaded = self.commit_received(meta, snapshot).await?;
-        let (revision, index) = (loaded.store.revision(), meta.last_log_id.map_or(0, |id| id.index));
-        let replaced = self.applier.replace(loaded)?;
+        let manifest = snapshot.manifest.clone();
+        let replaced = match self.commit_received(meta, snapshot).await? {
+            Some(loaded) => self.applier.replace(loaded)?,
+            None => {
+                let applier = self.applier.clone();
+                let reloaded = crate::base::blocking::run_on_thread("install", move || applier.reload(&manifest)).await;
+                reloaded.ok_or_else(|| io::Error::other("loading a snapshot panicked"))??
+            }
+        };
+        let revision = self.applier.state.store.revision();
+        let index = meta.last_log_id.map_or(0, |id| id.index);
         #[cfg(feature = "simulation")]
         if let (Some(observer), Some(last)) = (self.applier.observer.get(), meta.last_log_id) {
             observer.installed(last.index, last.leader_id.term, &self.applier.state.store);
@@ -132,6 +185,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         while let Some((entry, responder)) = entries.try_next().await? {
             self.await_flush().await;
+            self.await_compaction().await;
             let commands = match &entry.payload {
                 EntryPayload::Normal(proposal) => {
                     Command::decode_batch(proposal.parts().2).map_err(io::Error::other)?

@@ -42,6 +42,7 @@ pub struct Leases {
     /// The total over all leases. It is maintained incrementally, because counting on demand would
     /// block the writer.
     attached_key_count: usize,
+    are_keys_detached: bool,
 }
 
 #[derive(Debug)]
@@ -120,7 +121,7 @@ impl Leases {
         let remaining_ttls = remaining_ttls.map(|lease| (lease.id, lease.remaining_ttl.min(TTL_SECONDS_MAX))).collect();
         let leases =
             leases.iter().map(|lease| (lease.id, Lease { ttl: lease.ttl.min(TTL_SECONDS_MAX), keys: KeySet::EMPTY }));
-        Self { leases: leases.collect(), remaining_ttls, attached_key_count: 0 }
+        Self { leases: leases.collect(), remaining_ttls, attached_key_count: 0, are_keys_detached: false }
     }
 
     /// Returns the number of leases.
@@ -180,6 +181,19 @@ impl Leases {
             self.attached_key_count -= old_len - lease.keys.len();
         }
         self.attach(to, key);
+    }
+
+    /// Returns true after [`Leases::detach_all`], which ends the invariant.
+    pub fn are_keys_detached(&self) -> bool {
+        self.are_keys_detached
+    }
+
+    /// Detaches every key. Drop the result outside any lock.
+    #[must_use]
+    pub fn detach_all(&mut self) -> impl Sized + use<> {
+        self.attached_key_count = 0;
+        self.are_keys_detached = true;
+        self.leases.values_mut().map(|lease| std::mem::replace(&mut lease.keys, KeySet::EMPTY)).collect::<Vec<_>>()
     }
 
     /// Attaches a key, if the lease exists.

@@ -14,6 +14,8 @@ pub struct WriteBudget {
     ended_bytes: AtomicU64,
     /// Writes are admitted while `admitted_bytes` is below this.
     limit_bytes: AtomicU64,
+    /// The most that a refill grants.
+    cap_bytes: AtomicU64,
     refilled: Notify,
 }
 
@@ -26,7 +28,13 @@ pub struct WritePermit<'a> {
 
 impl Default for WriteBudget {
     fn default() -> Self {
-        Self { admitted_bytes: 0.into(), ended_bytes: 0.into(), limit_bytes: u64::MAX.into(), refilled: Notify::new() }
+        Self {
+            admitted_bytes: 0.into(),
+            ended_bytes: 0.into(),
+            limit_bytes: u64::MAX.into(),
+            cap_bytes: u64::MAX.into(),
+            refilled: Notify::new(),
+        }
     }
 }
 
@@ -54,11 +62,20 @@ impl WriteBudget {
         }
     }
 
+    /// Limits the current budget and later refills to `bytes`, because a burst must fit in memory too.
+    pub fn set_cap(&self, bytes: u64) {
+        self.cap_bytes.store(bytes, Ordering::Relaxed);
+        self.limit_bytes.fetch_min(self.ended_bytes.load(Ordering::Acquire).saturating_add(bytes), Ordering::Release);
+    }
+
     /// Sets the budget to the bytes that `measure` returns, less the writes that had not ended
     /// before the measurement.
     pub fn refill(&self, measure: impl FnOnce() -> u64) {
         let ended = self.ended_bytes.load(Ordering::Acquire);
-        self.limit_bytes.store(ended.saturating_add(measure().max(1)), Ordering::Release);
+        self.limit_bytes.store(
+            ended.saturating_add(measure().min(self.cap_bytes.load(Ordering::Relaxed)).max(1)),
+            Ordering::Release,
+        );
         self.refilled.notify_waiters();
     }
 }
@@ -93,6 +110,16 @@ mod tests {
         assert!(budget.try_acquire(1).is_none(), "the measurement may have missed the large write");
         budget.refill(|| 0);
         assert_eq!([1, 1].map(|bytes| budget.try_acquire(bytes).is_some()), [true, false]);
+    }
+
+    #[test]
+    fn cap_limits_a_burst_although_the_disk_has_space() {
+        let budget = WriteBudget::default();
+        budget.set_cap(100);
+        for _ in 0..2 {
+            assert_eq!([60; 3].map(|bytes| budget.try_acquire(bytes).is_some()), [true, true, false]);
+            budget.refill(|| u64::MAX);
+        }
     }
 
     #[test]

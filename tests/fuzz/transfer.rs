@@ -63,7 +63,8 @@ pub fn install(snapshots: &Snapshots, stream: &[u8]) -> io::Result<Store> {
     let mut incoming = snapshots.receive();
     stream.chunks(CHUNK_BYTES).try_for_each(|chunk| incoming.write_all(chunk))?;
     let received = snapshot_of(incoming.finish()?);
-    Ok(snapshots.install(&received.meta, &received.snapshot)?.store)
+    received.snapshot.preload(&Store::new())?;
+    Ok(snapshots.install(&received.meta, &received.snapshot)?.expect("the state is preloaded").store)
 }
 
 pub struct Transfer {

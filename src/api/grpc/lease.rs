@@ -130,6 +130,10 @@ impl Lease {
         credentials: &Credentials,
         request: pb::LeaseKeepAliveRequest,
     ) -> Result<pb::LeaseKeepAliveResponse, Error> {
+        if self.node.store().auth().load().is_enabled() {
+            // The permission depends on the keys of the lease.
+            self.node.wait_for_index().await?;
+        }
         let header = header::current(&self.node);
         self.access.require_read(credentials, |guard| guard.check_lease(auth::Access::Write, request.id)).await?;
         Ok(pb::LeaseKeepAliveResponse { header, id: request.id, ttl: self.renew(request.id).await? })
@@ -164,6 +168,7 @@ impl Lease {
     ) -> Result<pb::LeaseTimeToLiveResponse, Error> {
         self.node.read_barrier().await?;
         if request.keys {
+            self.node.wait_for_index().await?;
             self.access.require_read(credentials, |guard| guard.check_lease(auth::Access::Read, request.id)).await?;
         } else {
             self.access.require_user(credentials).await?;
@@ -194,9 +199,9 @@ impl Lease {
         })
     }
 
-    /// Returns true if the lease has keys attached in the local state.
+    /// Returns true if the lease has keys attached in the local state, or if that is being loaded.
     pub fn has_keys(&self, lease: i64) -> bool {
-        self.node.store().lease_key_count(lease) > 0
+        self.node.store().is_unloaded() || self.node.store().lease_key_count(lease) > 0
     }
 
     /// Retries until a leader responds, which is safe because renewal is idempotent.
@@ -272,6 +277,7 @@ impl Lease {
     pub async fn leases(&self, credentials: &Credentials) -> Result<pb::LeaseLeasesResponse, Error> {
         self.access.require_user(credentials).await?;
         let caller = self.access.identify(credentials)?;
+        self.node.wait_for_index().await?;
         let (node, lessor) = (self.node.clone(), self.lessor.clone());
         let list = move || {
             node.store().authorize_with(caller.as_ref(), |guard| guard.check_all_leases())?;

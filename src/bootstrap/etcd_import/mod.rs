@@ -318,15 +318,9 @@ struct ImportedState {
 impl ImportedState {
     fn read(files: &EtcdSource) -> Result<Self, String> {
         let source = Source { file: files.db.clone(), ..Source::default() };
-        let (read, etcd_hash) = std::thread::scope(|scope| {
-            let hashing = scope.spawn(|| files.file.hash_kv(0).map_err(|error| error.to_string()));
-            (
-                restore::read(&files.file, &source),
-                hashing.join().unwrap_or_else(|_| Err("the hashing thread panicked".into())),
-            )
-        });
-        let etcd_hash = etcd_hash?;
-        let (store, _) = read.map_err(|error| match error {
+        // The hash comes first, so that its table of keys is gone before the key index is built.
+        let etcd_hash = files.file.hash_kv(0).map_err(|error| error.to_string())?;
+        let (store, _) = restore::read(&files.file, &source).map_err(|error| match error {
             restore::Error::File(error) => error.to_string(),
             restore::Error::Records { reason, .. } => reason,
             other => other.to_string(),

@@ -16,7 +16,6 @@ mod tests;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
 use super::etcd_lineage;
@@ -26,7 +25,7 @@ use crate::bootstrap::Error;
 use crate::config::{Config, DiskReserve};
 use crate::metrics::Metrics;
 use crate::persist::applied_state::{AppliedState, LoadedState};
-use crate::persist::index::{self, Index, OpenIndex};
+use crate::persist::index::{self, Index};
 use crate::persist::manifest::Manifest;
 use crate::persist::snapshot::Snapshots;
 use crate::persist::upgrade::{self, OldState};
@@ -162,9 +161,9 @@ fn open_dir(config: &Config, dir: &Path, metrics: &Arc<Metrics>, clock: &Clock) 
         opened
     } else {
         let exists = index.dir.exists();
-        let (open, blocks) = exists.then(|| open_index(&index)).flatten().unzip();
-        let opened = commit(survey, &mut data_dir, blocks.unwrap_or_default(), config.disk_reserve)?;
-        MemberStorage { index: Index::new(Box::new(move || open::reopen(&index, true)), open, exists), ..opened }
+        let load = |blocks| commit(survey, &mut data_dir, blocks, config.disk_reserve);
+        let (open, opened) = if exists { index::open_while(&index, load)? } else { (None, load(EntryBlocks::new())) };
+        MemberStorage { index: Index::new(Box::new(move || open::reopen(&index, true)), open, exists), ..opened? }
     };
     let dirs = vec![data_dir.state_dir(), data_dir.wal_dir().to_owned()];
     let disk_space = Arc::new(DiskSpace::new(Arc::new(RealDisk), dirs, config.disk_reserve));
@@ -292,23 +291,14 @@ pub fn open_simulated(
         options,
         SurveyOptions { purpose: Purpose::Rejoin, temp_dir: dir, compresses_encrypted: false },
     )?;
-    let opened = commit(survey, &mut data_dir, index::read(&*backend())?, DiskReserve::Usual)?;
+    let opened = commit(
+        survey,
+        &mut data_dir,
+        EntryBlocks::from_stream(index::read(&*backend())?.into_iter()),
+        DiskReserve::Usual,
+    )?;
     let index = Index::new(Box::new(move || Ok(backend())), None, true);
     Ok(MemberStorage { data_dir: Some(data_dir), index, ..opened })
-}
-
-/// Opens and reads the index. A failure only slows the start, and the index thread then replaces it.
-fn open_index(options: &open::Options) -> Option<(OpenIndex, EntryBlocks)> {
-    let (sender, receiver) = sync_channel(1);
-    let opened = open::open(options.clone(), move |backend| {
-        let blocks = index::read(backend).map_err(|error| error.to_string())?;
-        sender.send(blocks).map_err(|error| error.to_string())
-    });
-    let open::OpenedBackend { backend, is_replaced } = opened
-        .inspect_err(|error| tracing::warn!(%error, "cannot open the index; reading the data files instead"))
-        .ok()?;
-    let blocks = receiver.try_recv().ok().filter(|_| !is_replaced).unwrap_or_default();
-    Some((OpenIndex::new(backend, &blocks), blocks))
 }
 
 /// Returns the options for opening a member's sled database at `path`.
@@ -318,6 +308,5 @@ pub fn backend_options(dir: &DataDir, path: PathBuf) -> open::Options {
         cipher: dir.cipher().cloned(),
         cache_bytes: BACKEND_CACHE_BYTES,
         open_timeout: BACKEND_OPEN_TIMEOUT,
-        bytes_per_second: None,
     }
 }

@@ -4,17 +4,24 @@
 //!
 //! The system's limit is compared with the whole process. So is `--memory-limit` in the binary. An
 //! embedded member compares its configured limit with an estimate of its own use.
+//!
+//! Within one more reserve of the threshold, memory is *tight*, and the guard reclaims what is optional.
 
 use std::fmt;
 use std::path::PathBuf;
 
-use crate::base::{member_scope, memory_budget, os};
+use crate::base::memory_budget::{self, ReaderBytes};
+use crate::base::{blocking, member_scope, os};
+use crate::raft::Node;
+use crate::state::Eviction;
 use crate::storage::disk_usage;
 
 /// The limit if neither the operator nor the system gives one.
 const DEFAULT_LIMIT_BYTES: u64 = 1 << 30;
 /// The system's limit is read on one poll in this many, because that opens several files.
 const POLLS_PER_REFRESH: u64 = 8;
+/// A shortage is reported only after this many polls, in which writes wait and memory is reclaimed.
+const RECLAIM_POLLS: u64 = 2;
 
 #[derive(Clone, Copy)]
 struct Limits {
@@ -58,7 +65,10 @@ pub struct MemoryGuard {
     wal_dir: Option<PathBuf>,
     polls: u64,
     tmpfs_bytes: u64,
-    is_low: bool,
+    /// The memory that must stay free for the largest operation that cannot be refused.
+    peak_bytes: u64,
+    /// The consecutive polls that found a shortage.
+    low_polls: u64,
     spare_bytes: u64,
 }
 
@@ -93,12 +103,11 @@ impl MemoryGuard {
     /// Creates the guard for this `--memory-limit` (0 if unset) and these directories.
     pub fn new(configured_bytes: u64, data_dir: PathBuf, wal_dir: Option<PathBuf>) -> Self {
         let limits = Limits { configured_bytes, system_bytes: None };
-        Self { limits, data_dir, wal_dir, polls: 0, tmpfs_bytes: 0, is_low: false, spare_bytes: u64::MAX }
+        Self { limits, data_dir, wal_dir, polls: 0, tmpfs_bytes: 0, peak_bytes: 0, low_polls: 0, spare_bytes: u64::MAX }
     }
 
-    /// Measures the memory in use, and returns the shortage if it has reached the reserve.
-    /// `estimate` returns the bytes that the member's components use.
-    pub fn poll(&mut self, estimate: impl FnOnce() -> u64) -> Option<Shortage> {
+    /// Measures the memory in use, and returns the shortage if reclaiming has not ended it.
+    pub fn poll(&mut self, node: &Node) -> Option<Shortage> {
         let refreshes = self.polls.is_multiple_of(POLLS_PER_REFRESH);
         self.polls += 1;
         if refreshes {
@@ -110,8 +119,47 @@ impl MemoryGuard {
                 Err(error) => tracing::debug!(%error, "cannot measure the files on tmpfs; keeping the last value"),
             }
         }
-        let member_bytes = (member_scope::is_embedded() && self.limits.configured_bytes > 0).then(estimate);
-        self.compare(used_bytes().or(member_bytes)?, member_bytes)
+        let metrics = &node.meter().metrics;
+        let is_estimated = member_scope::is_embedded() && self.limits.configured_bytes > 0;
+        let member_bytes = is_estimated.then(|| metrics.accounted_bytes());
+        let process_bytes = used_bytes().or(member_bytes)?;
+        self.peak_bytes = node.store().peak_bytes();
+        let shortage = self.assess(process_bytes, member_bytes, || ReaderBytes::total() + metrics.response_bytes());
+        self.reclaim(node, refreshes);
+        node.storage().disk_space.write_budget.set_cap(self.writable_bytes() / node.voters().len().max(1) as u64);
+        shortage
+    }
+
+    /// Returns the cost of the writes that the cluster may admit before the next poll. The cost of a
+    /// write exceeds the memory that it keeps.
+    fn writable_bytes(&self) -> u64 {
+        if self.is_reclaiming() { 0 } else { self.spare_bytes.max(memory_budget::FLUSH.bytes() as u64) }
+    }
+
+    /// Returns true if there is a shortage that [`MemoryGuard::poll`] does not report yet.
+    pub fn is_reclaiming(&self) -> bool {
+        (1..=RECLAIM_POLLS).contains(&self.low_polls)
+    }
+
+    /// Shrinks the caches while memory is tight. Those of the WAL, the index and the recent history
+    /// follow [`memory_budget::cache_bytes_max`] on their own threads.
+    fn reclaim(&self, node: &Node, is_trim_due: bool) {
+        // Hysteresis: the caches together take about one reserve.
+        let reserves = if memory_budget::is_tight() { 2 } else { 1 };
+        memory_budget::set_tight(self.spare_bytes / reserves < memory_budget::RESERVE.bytes() as u64);
+        node.storage().snapshots.dir().limit_cache(memory_budget::cache_bytes_max());
+        if !memory_budget::is_tight() {
+            return;
+        }
+        let views =
+            node.store().evict_held_views(if self.spare_bytes == 0 { Eviction::All } else { Eviction::Stalled });
+        if !views.is_empty() {
+            blocking::drop_later(views);
+        }
+        // This thread allocates the index and the history, so only it can release what others free.
+        if is_trim_due || self.is_reclaiming() || node.store().is_unloaded() {
+            blocking::trim_allocator();
+        }
     }
 
     /// Returns the bytes that were left before the reserve at the last poll.
@@ -130,22 +178,41 @@ impl MemoryGuard {
         self.limits.publish();
     }
 
+    /// Records one measurement, and returns the shortage if it has lasted.
+    fn assess(
+        &mut self,
+        process_bytes: u64,
+        member_bytes: Option<u64>,
+        reader_bytes: impl FnOnce() -> u64,
+    ) -> Option<Shortage> {
+        let mut shortage = self.compare(process_bytes, member_bytes);
+        if shortage.is_some() {
+            // Readers may use half of the reserve. Beyond that, rejecting writes is better than a kill.
+            let reader_bytes = reader_bytes().min(memory_budget::RESERVE.for_limit(self.limits.member_bytes()) / 2);
+            let without_readers = |bytes: u64| bytes.saturating_sub(reader_bytes);
+            shortage = self.compare(without_readers(process_bytes), member_bytes.map(without_readers));
+            self.spare_bytes = 0;
+        }
+        self.low_polls = if shortage.is_some() { self.low_polls + 1 } else { 0 };
+        shortage.filter(|_| !self.is_reclaiming())
+    }
+
     fn compare(&mut self, process_bytes: u64, member_bytes: Option<u64>) -> Option<Shortage> {
-        // Hysteresis: a shortage ends when twice the reserve is free.
-        let reserves = if self.is_low { 2 } else { 1 };
         let own = (self.limits.member_bytes(), member_bytes.unwrap_or(process_bytes), 0);
         let system = (self.limits.system_bytes.unwrap_or(u64::MAX), process_bytes, self.tmpfs_bytes);
         let mut shortage = None;
         self.spare_bytes = u64::MAX;
         for (limit_bytes, heap_bytes, tmpfs_bytes) in [own, system] {
             let used_bytes = heap_bytes + tmpfs_bytes;
-            let allowed_bytes = limit_bytes - reserves * memory_budget::RESERVE.for_limit(limit_bytes);
+            let reserve_bytes = memory_budget::RESERVE.for_limit(limit_bytes);
+            let hysteresis_bytes = if self.low_polls > RECLAIM_POLLS { reserve_bytes / 2 } else { 0 };
+            let free_bytes_min = reserve_bytes.max(self.peak_bytes + reserve_bytes / 2) + hysteresis_bytes;
+            let allowed_bytes = limit_bytes.saturating_sub(free_bytes_min);
             self.spare_bytes = self.spare_bytes.min(allowed_bytes.saturating_sub(used_bytes));
             if used_bytes > allowed_bytes {
                 shortage = Some(Shortage { used_bytes, tmpfs_bytes, limit_bytes });
             }
         }
-        self.is_low = shortage.is_some();
         shortage
     }
 }
@@ -154,18 +221,46 @@ impl MemoryGuard {
 mod tests {
     use super::*;
 
+    /// Returns true if a lasting use of `bytes` stops writes.
+    fn is_short(memory: &mut MemoryGuard, bytes: u64, reader_bytes: u64) -> bool {
+        for _ in 0..RECLAIM_POLLS {
+            memory.assess(bytes, None, || reader_bytes);
+        }
+        memory.assess(bytes, None, || reader_bytes).is_some()
+    }
+
     #[test]
-    fn a_shortage_ends_only_when_twice_the_reserve_is_free() {
+    fn a_shortage_ends_only_when_half_a_reserve_more_is_free() {
         let mut memory = MemoryGuard::new(800, PathBuf::new(), None);
-        let used = [700, 701, 690, 601, 600, 690, 701];
-        assert_eq!(
-            used.map(|bytes| memory.compare(bytes, None).is_some()),
-            [false, true, true, true, false, false, true]
-        );
+        let used = [700, 701, 690, 651, 650, 690, 701];
+        assert_eq!(used.map(|bytes| is_short(&mut memory, bytes, 0)), [false, true, true, true, false, false, true]);
         assert_eq!(memory.spare_bytes(), 0);
-        memory.compare(100, None);
-        assert_eq!(memory.spare_bytes(), 500);
+        assert!(!is_short(&mut memory, 100, 0));
+        assert_eq!(memory.spare_bytes(), 600);
         assert!(used_bytes().unwrap() > 100 << 10);
+    }
+
+    #[test]
+    fn writes_wait_while_memory_is_reclaimed() {
+        let mut memory = MemoryGuard::new(800, PathBuf::new(), None);
+        assert_eq!(memory.assess(710, None, || 0), None);
+        assert_eq!(memory.writable_bytes(), 0);
+        assert_eq!(memory.assess(690, None, || 0), None);
+        assert!(memory.writable_bytes() > 0);
+    }
+
+    #[test]
+    fn readers_use_the_reserve_without_stopping_writes() {
+        let mut memory = MemoryGuard::new(800, PathBuf::new(), None);
+        assert!(!is_short(&mut memory, 740, 40));
+        assert!(is_short(&mut memory, 751, 500));
+    }
+
+    #[test]
+    fn the_reserve_grows_with_the_largest_peak() {
+        let mut memory = MemoryGuard::new(800, PathBuf::new(), None);
+        memory.peak_bytes = 150;
+        assert_eq!([600, 601].map(|bytes| is_short(&mut memory, bytes, 0)), [false, true]);
     }
 
     #[test]

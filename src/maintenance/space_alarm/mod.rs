@@ -83,7 +83,7 @@ pub async fn run(node: Arc<Node>, marker: AlarmMarker, mut memory: MemoryGuard) 
     let mut owns_alarm = marker.exists();
     loop {
         let disk = poll_disk(&node);
-        let ram = memory.poll(|| node.meter().metrics.accounted_bytes());
+        let ram = memory.poll(&node);
         node.storage().disk_space.set_tmpfs_low(ram.as_ref().is_some_and(memory::Shortage::includes_tmpfs));
         node.storage().disk_space.set_memory_low(ram.is_some());
         let shortage = disk.map(|shortage| shortage.to_string()).or(ram.map(|shortage| shortage.to_string()));
@@ -102,7 +102,7 @@ pub async fn run(node: Arc<Node>, marker: AlarmMarker, mut memory: MemoryGuard) 
             }
             // Clear the alarm even if it is not active yet. An earlier proposal may still commit
             // after a timeout or a restart.
-            None if owns_alarm => {
+            None if owns_alarm && !memory.is_reclaiming() => {
                 tracing::info!("space is available again; clearing alarm NOSPACE");
                 Some((member_id, AlarmAction::Deactivate))
             }

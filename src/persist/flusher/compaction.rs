@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use super::{Context, POLL_INTERVAL};
+use super::Context;
 use crate::state::Store;
 
 /// Keys visited per slice. Bounds how long the store is locked.
 const SLICE_KEYS: usize = 512;
 const SLICES_PER_ROUND: usize = 64;
-/// Maximum time that a compaction waits for its hash, whose thread a busy machine can starve.
-const HASH_TIMEOUT: Duration = Duration::from_secs(10);
+/// The delay before a compaction that waits for a hash or an export is tried again.
+const HELD_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) struct Compaction {
     /// The start of the running compaction, including the wait for its hash.
@@ -35,7 +35,7 @@ impl Compaction {
 
     /// Drops some compacted versions. Returns the delay before the next call if there are more.
     pub fn step(&mut self, context: &Context) -> Option<Duration> {
-        let Context { shared, live, disk_space } = context;
+        let Context { shared, live, .. } = context;
         // An installed snapshot may come from the middle of a compaction.
         let generation = live.store.generation();
         let revision = live.store.compact_revision();
@@ -44,11 +44,6 @@ impl Compaction {
         }
         let now = live.clock.now();
         let started = *self.running_since.get_or_insert(now);
-        // Only dropping versions frees quota and disk space.
-        let is_urgent = !live.store.alarms().is_empty() || disk_space.is_low();
-        if live.compactions.is_hashing() && live.since(started) < HASH_TIMEOUT && !is_urgent {
-            return Some(POLL_INTERVAL);
-        }
         if now < self.paused_until {
             return Some(self.paused_until - now);
         }
@@ -56,6 +51,9 @@ impl Compaction {
         for _ in 0..SLICES_PER_ROUND {
             let slice_start = live.clock.now();
             let slice = live.store.compact_slice(revision, keys_max);
+            if slice.is_held {
+                return Some(HELD_INTERVAL);
+            }
             live.record_compaction_step(slice_start, slice.dropped);
             if slice.dropped > 0 && self.unfinished_revision.take() == Some(revision) {
                 live.compactions.resume(revision);

@@ -11,46 +11,53 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use bytes::Bytes;
-
 use crate::base::memory_budget;
 use crate::persist::manifest::Manifest;
 use crate::proto::Revision;
 use crate::storage::backend::{self, Backend, Error, RevisionKey, WriteBatch};
-use crate::storage::data_file::{EntryBlocks, is_data_loss};
+use crate::storage::data_file::is_data_loss;
 
 const BATCH_BYTES: usize = 1 << 20;
 /// The space that the backend may take for an entry block: twice its usual size.
 const STORED_BLOCK_BYTES: u64 = 8 << 10;
+/// The backend reads and writes over a hundred blocks at once, so a block with a very long key is
+/// left out.
+const BLOCK_BYTES_MAX: usize = 16 << 10;
+
+/// The CRC-32 of each block in a backend, by the revision of its first entry.
+pub(super) type Checksums = BTreeMap<Revision, u32>;
 
 /// An open backend, and the checksum of each block in it.
 pub struct OpenIndex {
     pub(super) backend: Box<dyn Backend>,
-    checksums: BTreeMap<Revision, u32>,
+    pub(super) checksums: Checksums,
 }
 
-/// Reads all entry blocks.
+/// Visits all entry blocks in revision order, and returns their checksums.
+pub(super) fn scan(backend: &dyn Backend, mut visit: impl FnMut(Revision, &[u8])) -> Result<Checksums, Error> {
+    let mut checksums = Checksums::new();
+    backend.scan(backend::REVISIONS_START, backend::REVISIONS_END, &mut |key, block| {
+        if let Some(RevisionKey { main, sub, .. }) = RevisionKey::decode(key) {
+            checksums.insert(Revision { main, sub }, crc32fast::hash(block));
+            visit(Revision { main, sub }, block);
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(checksums)
+}
+
+/// Copies all entry blocks of a small backend to the heap.
 ///
 /// # Errors
 /// Fails if the backend is unreadable.
-pub fn read(backend: &dyn Backend) -> Result<EntryBlocks, Error> {
-    let mut blocks = EntryBlocks::new();
-    backend.scan(backend::REVISIONS_START, backend::REVISIONS_END, &mut |key, block| {
-        blocks.extend(
-            RevisionKey::decode(key)
-                .map(|key| (Revision { main: key.main, sub: key.sub }, Bytes::copy_from_slice(block))),
-        );
-        Ok(ControlFlow::Continue(()))
-    })?;
+#[cfg(any(test, feature = "simulation"))]
+pub fn read(backend: &dyn Backend) -> Result<Vec<(Revision, bytes::Bytes)>, Error> {
+    let mut blocks = Vec::new();
+    scan(backend, |first, block| blocks.push((first, block.to_vec().into())))?;
     Ok(blocks)
 }
 
 impl OpenIndex {
-    /// Wraps a backend that holds `blocks`.
-    pub fn new(backend: Box<dyn Backend>, blocks: &EntryBlocks) -> Self {
-        Self { backend, checksums: blocks.iter().map(|(first, block)| (*first, crc32fast::hash(block))).collect() }
-    }
-
     /// Estimates the space that [`OpenIndex::update`] needs. It deletes obsolete blocks last.
     pub(super) fn growth_bytes_max(&self, manifest: &Manifest) -> u64 {
         let blocks = manifest.files.iter().flat_map(|file| file.entry_blocks());
@@ -65,6 +72,7 @@ impl OpenIndex {
             for (number, first, crc) in file.entry_blocks() {
                 if obsolete.get(&first) != Some(&crc) {
                     match file.read_block(number) {
+                        Ok(block) if block.len() > BLOCK_BYTES_MAX => batch.delete(&key(first)),
                         Ok(block) => batch.put(&key(first), &block),
                         Err(error) if is_data_loss(&error) => {
                             file.mark_damaged();
@@ -98,6 +106,6 @@ impl OpenIndex {
         }
         self.backend.write(batch)?;
         batch.clear();
-        self.backend.trim_cache(memory_budget::INDEX_BACKEND.bytes() as u64)
+        self.backend.trim_cache(memory_budget::INDEX_BACKEND.bytes().min(memory_budget::cache_bytes_max()) as u64)
     }
 }

@@ -4,6 +4,7 @@
 //! thread, so that a slow or failed backend delays no flush. An embedded member has no index.
 
 mod entries;
+mod startup;
 
 use std::io;
 use std::sync::{Arc, Weak};
@@ -11,10 +12,14 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-pub use self::entries::{OpenIndex, read};
+pub use self::entries::OpenIndex;
+#[cfg(any(test, feature = "simulation"))]
+pub use self::entries::read;
+pub use self::startup::open_while;
 use super::manifest::Manifest;
 use super::snapshot::Snapshots;
 use crate::base::blocking::{BACKGROUND_NICE, Notifier, WorkerLoop, lower_priority, trim_allocator};
+use crate::base::memory_budget;
 use crate::storage::backend::{Backend, Error};
 use crate::storage::disk_space::DiskSpace;
 
@@ -161,11 +166,12 @@ impl Updater {
             None => {
                 self.matched = Weak::new();
                 let backend = (self.opener)()?;
-                let blocks = read(&*backend)?;
-                OpenIndex::new(backend, &blocks)
+                OpenIndex { checksums: entries::scan(&*backend, |_, _| ())?, backend }
             }
         };
-        match snapshots.manifest().filter(|manifest| Arc::as_ptr(manifest) != self.matched.as_ptr()) {
+        let matched = self.matched.as_ptr();
+        let cached_bytes = open.backend.cached_bytes();
+        match snapshots.manifest().filter(|manifest| Arc::as_ptr(manifest) != matched) {
             None => {}
             // A stale index only slows a start, but a flush without space can never free any.
             Some(manifest) if !disk_space.can_spare(open.growth_bytes_max(&manifest)) => {
@@ -174,9 +180,11 @@ impl Updater {
             Some(manifest) => {
                 open.update(&manifest, || *shared.close.lock() == Some(false))?;
                 self.matched = Arc::downgrade(&manifest);
-                open.backend.trim_cache(IDLE_CACHE_BYTES)?;
-                trim_allocator();
             }
+        }
+        open.backend.trim_cache(IDLE_CACHE_BYTES.min(memory_budget::cache_bytes_max() as u64))?;
+        if self.matched.as_ptr() != matched || open.backend.cached_bytes() != cached_bytes {
+            trim_allocator();
         }
         self.open = Some(open);
         Ok(())

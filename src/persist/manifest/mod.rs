@@ -87,10 +87,22 @@ impl Manifest {
     /// # Errors
     /// See [`Manifest::load`].
     pub fn load_with(&self, index: EntryBlocks) -> io::Result<(LoadedState, usize)> {
-        let meta = Meta::decode(&self.stored.meta).map_err(|error| invalid(error.to_string()))?;
-        let files = self.files.iter().zip(self.stored.files.iter().map(|file| &file.dead[..]));
-        let (store, missing) = Store::load(meta, files, index)?;
+        let (store, missing) = Store::load(self.meta()?, self.files_with_dead(), index)?;
         Ok((LoadedState { store, applied_state: self.applied_state.clone() }, missing))
+    }
+
+    /// Fails if [`Manifest::load`] would, but builds no store. Blocks.
+    pub(super) fn check_loadable(&self) -> io::Result<()> {
+        Store::check_loadable(&self.meta()?, self.files_with_dead())
+    }
+
+    /// Decodes the store's metadata.
+    pub(crate) fn meta(&self) -> io::Result<Meta> {
+        Meta::decode(&self.stored.meta).map_err(|error| invalid(error.to_string()))
+    }
+
+    fn files_with_dead(&self) -> impl Iterator<Item = (&Arc<DataFile>, &[u8])> {
+        self.files.iter().zip(self.stored.files.iter().map(|file| &file.dead[..]))
     }
 }
 

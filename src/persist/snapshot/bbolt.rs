@@ -15,7 +15,7 @@ use crate::persist::manifest::Manifest;
 use crate::proto::Version;
 use crate::proto::{Record, leasepb};
 
-use crate::state::{Meta, Revision, View};
+use crate::state::{Export, Exportable, Meta, Revision, View};
 use crate::storage::backend::RevisionKey;
 use crate::storage::data_file::{DataFiles, Writer, invalid};
 use crate::storage::etcd_snapshot::{
@@ -30,24 +30,40 @@ const META_KEY: &[u8] = b"state";
 pub(super) const SPACE_CHECK_BYTES: usize = 1 << 20;
 
 /// A consistent point-in-time view of the state, to be written as a snapshot.
-pub struct StateView {
+pub struct StateView<V = View> {
     /// The Raft metadata at that point.
     pub applied_state: AppliedState,
     /// The store's metadata, such as leases, users and alarms.
     pub meta: Meta,
     /// The records.
-    pub view: View,
+    pub view: V,
 }
 
-impl StateView {
-    /// Captures the current state. Blocks while an entry is being applied, which can take a long
-    /// time.
+impl StateView<Export> {
+    /// Captures the current state. Blocks while an entry is being applied, and for a scan of the keys.
     pub fn capture(live: &LiveState) -> Self {
-        let applied_state = live.applied_state.lock();
-        let meta = live.store.meta();
-        Self { applied_state: applied_state.clone(), meta, view: live.store.view() }
+        // Only the installation of a snapshot causes another attempt.
+        loop {
+            let locked = live.applied_state.lock();
+            let applied_state = locked.clone();
+            let meta = live.store.meta();
+            let pending = live.store.begin_export();
+            drop(locked);
+            if let Some(view) = pending.select(&live.store) {
+                return Self { applied_state, meta, view };
+            }
+        }
     }
 
+    /// Returns the state of `manifest`, without building its key index.
+    pub(super) fn of_manifest(manifest: &Manifest) -> io::Result<Self> {
+        let dead = manifest.stored.files.iter().map(|file| file.dead.to_vec()).collect();
+        let view = Export::of_files(&manifest.files, dead);
+        Ok(Self { applied_state: manifest.applied_state.clone(), meta: manifest.meta()?, view })
+    }
+}
+
+impl<V: Exportable + Send + 'static> StateView<V> {
     /// Writes the file at full speed, for a process that is not serving. It appears at `path` only
     /// once it is complete and durable.
     ///
@@ -64,11 +80,10 @@ impl StateView {
         disk: &Arc<dyn Disk>,
         path: &Path,
         options: WriteOptions,
-        mut on_record: impl FnMut(u64) -> io::Result<()>,
+        on_record: impl FnMut(u64) -> io::Result<()>,
     ) -> Result<FileSummary, etcd_snapshot::Error> {
-        let mut file = SnapshotWriter::create_measured_on(disk.clone(), path, &self.measure(), options)?;
-        let write_error = etcd_snapshot::io_error("write", path);
-        self.write_to(&mut file, |bytes| on_record(bytes).map_err(&write_error))?;
+        let mut file = SnapshotWriter::create_measured_on(disk.clone(), path, &self.measure()?, options)?;
+        self.write_to(&mut file, path, on_record)?;
         file.finish()
     }
 
@@ -76,40 +91,41 @@ impl StateView {
     fn write_to(
         &self,
         file: &mut SnapshotWriter,
-        mut on_record: impl FnMut(u64) -> Result<(), etcd_snapshot::Error>,
+        path: &Path,
+        mut on_record: impl FnMut(u64) -> io::Result<()>,
     ) -> Result<(), etcd_snapshot::Error> {
         write_buckets(file, &self.applied_state, &self.meta, |file| {
-            for item in self.view.read_records() {
-                let (version, record) = item.map_err(etcd_snapshot::io_error("read", Path::new("records")))?;
+            let written = self.view.for_each_record(|version, record| {
                 file.put_record(key_of(&version), &record.as_bytes()[..version.etcd_size()])?;
-                on_record(version.size.into())?;
-            }
-            Ok(())
+                on_record(version.size.into())
+            });
+            written.map_err(etcd_snapshot::io_error("write", path))
         })
     }
 
     /// Returns the size of the database and a closure that streams it sequentially.
-    pub(super) fn stream(self) -> (u64, SnapshotProducer) {
-        let layout = self.measure();
+    pub(super) fn stream(self) -> io::Result<(u64, SnapshotProducer)> {
+        let layout = self.measure()?;
         let write = move |out| {
             let mut file = SnapshotWriter::streaming(out, &layout)?;
-            self.write_to(&mut file, |_| Ok(()))?;
+            self.write_to(&mut file, Path::new("snapshot"), |_| Ok(()))?;
             assert_eq!(file.finish_stream()?, layout, "the written layout must match the measured one");
             Ok(())
         };
-        (layout.bytes(), Box::new(write))
+        Ok((layout.bytes(), Box::new(write)))
     }
 
-    /// Computes the file layout from the index alone.
-    fn measure(&self) -> Layout {
+    /// Computes the file layout without reading a record.
+    fn measure(&self) -> Result<Layout, etcd_snapshot::Error> {
         let (mut measured, mut zeroes) = (SnapshotWriter::measuring(), Vec::new());
         let written = write_buckets(&mut measured, &self.applied_state, &self.meta, |file| {
             self.view.versions().try_for_each(|version| {
+                let version = version.map_err(etcd_snapshot::io_error("read", Path::new("records")))?;
                 zeroes.resize(zeroes.len().max(version.etcd_size()), 0);
                 file.put_record(key_of(&version), &zeroes[..version.etcd_size()])
             })
         });
-        written.and_then(|()| measured.finish_stream()).expect("measuring does no I/O")
+        written.and_then(|()| measured.finish_stream())
     }
 }
 

@@ -30,7 +30,7 @@ use super::raft_types::{SnapshotMeta, TypeConfig};
 use crate::base::clock::Clock;
 use crate::base::pending_io::PendingIo;
 use crate::config::DiskReserve;
-use crate::state::{Meta, Store};
+use crate::state::{Export, Meta, Store};
 use crate::storage::data_dir::{DataDir, remove_all};
 use crate::storage::data_file::{self, DataFile, DataFiles, Writer, invalid};
 use crate::storage::disk_space::{DiskSpace, reserve_size_bytes};
@@ -56,7 +56,11 @@ pub struct SnapshotData {
 
 impl SnapshotData {
     /// Loads the state ahead of [`Snapshots::install`], where openraft treats a failure as fatal.
-    pub fn preload(&self) -> io::Result<()> {
+    /// Only checks it if there may be no memory for both it and `current`.
+    pub fn preload(&self, current: &Store) -> io::Result<()> {
+        if !current.fits_beside_replacement() {
+            return self.manifest.check_loadable();
+        }
         *self.loaded.lock() = Some(self.manifest.load()?);
         Ok(())
     }
@@ -225,18 +229,15 @@ impl Snapshots {
     }
 
     /// Commits a snapshot that this member has received, which must match `meta`. The caller then
-    /// replaces the member's state with the result. A failed call may be repeated.
-    pub fn install(&self, meta: &SnapshotMeta, data: &SnapshotData) -> io::Result<LoadedState> {
+    /// replaces the member's state with the result, which is `None` unless it was preloaded. A failed
+    /// call may be repeated.
+    pub fn install(&self, meta: &SnapshotMeta, data: &SnapshotData) -> io::Result<Option<LoadedState>> {
         let found = snapshot_of(data.manifest.clone()).meta;
         if found != *meta {
             return Err(invalid(format!("received snapshot {found}, expected {meta}")));
         }
-        let loaded = data.loaded.lock().take().map_or_else(|| data.manifest.load(), Ok)?;
-        if let Err(error) = self.commit(data.manifest.clone()) {
-            *data.loaded.lock() = Some(loaded);
-            return Err(error);
-        }
-        Ok(loaded)
+        self.commit(data.manifest.clone())?;
+        Ok(data.loaded.lock().take())
     }
 
     /// Returns true if a copy of the manifest is damaged or has an old key. Blocks.
@@ -311,7 +312,7 @@ impl Snapshots {
     /// with [`io::ErrorKind::Interrupted`] after [`Snapshots::stop`].
     pub fn export_throttled(
         &self,
-        state: &StateView,
+        state: &StateView<Export>,
         disk: &Arc<dyn Disk>,
         path: &Path,
         bytes: u64,
@@ -325,8 +326,8 @@ impl Snapshots {
 
     /// Prepares `state` for streaming to clients. It gets a spill file only if `disk_space` can spare
     /// its size, and that of all open ones.
-    pub fn prepare_for_client(&self, state: StateView, disk_space: &DiskSpace) -> io::Result<ClientSnapshot> {
-        let (bytes, produce) = state.stream();
+    pub fn prepare_for_client(&self, state: StateView<Export>, disk_space: &DiskSpace) -> io::Result<ClientSnapshot> {
+        let (bytes, produce) = state.stream()?;
         let mut spools = self.0.spools.lock();
         spools.retain(|(file, _)| file.strong_count() > 0);
         let promised_bytes: u64 = spools.iter().map(|(_, bytes)| bytes).sum();

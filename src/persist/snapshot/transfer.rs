@@ -20,7 +20,6 @@ use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 use super::{Snapshots, StateView, bbolt};
 use crate::base::{member_scope, memory_budget};
-use crate::persist::applied_state::LoadedState;
 use crate::persist::manifest::{Manifest, StoredManifest};
 use crate::storage::data_file::format::{Framing, frame_len};
 use crate::storage::data_file::{BlockWriter, DataFile, invalid, is_data_loss};
@@ -67,10 +66,8 @@ impl Outgoing {
         Ok(Self { bytes, parts: Box::new(parts), rest: Bytes::new() })
     }
 
-    /// The live state has moved on, so this builds a second index for the time of the transfer.
     fn in_etcd_format(manifest: &Manifest) -> io::Result<Self> {
-        let LoadedState { store, applied_state } = manifest.load()?;
-        let (bytes, produce) = StateView { applied_state, meta: store.meta(), view: store.view() }.stream();
+        let (bytes, produce) = StateView::of_manifest(manifest)?.stream()?;
         let (sender, receiver) = sync_channel(1);
         member_scope::spawn_thread("export", move || {
             if let Err(error) = produce(Box::new(Pipe(sender.clone()))) {

@@ -14,6 +14,7 @@ use crate::persist::index::{self, Index};
 use crate::persist::manifest::Copies;
 use crate::storage::backend::memory::MemoryBackend;
 use crate::storage::backend::{Backend, Error, Visitor, WriteBatch};
+use crate::storage::data_file::EntryBlocks;
 use crate::storage::disk_space::DiskSpace;
 
 /// A backend that outlives its member.
@@ -86,7 +87,8 @@ async fn stale_or_foreign_index_is_harmless_and_catches_up() {
         backend.0.lock().crash();
     };
     let missing_blocks = |snapshots: &Snapshots, expected: &Store| {
-        let (loaded, missing) = snapshots.manifest().unwrap().load_with(index::read(&backend).unwrap()).unwrap();
+        let blocks = EntryBlocks::from_stream(index::read(&backend).unwrap().into_iter());
+        let (loaded, missing) = snapshots.manifest().unwrap().load_with(blocks).unwrap();
         assert_same(&loaded.store, expected);
         missing
     };
@@ -197,20 +199,17 @@ async fn paused_compaction_resumes_after_a_restart() {
 }
 
 #[tokio::test]
-async fn compaction_waits_for_its_hash_unless_an_alarm_is_active() {
-    for has_alarm in [false, true] {
+async fn compaction_waits_for_its_hash_unless_the_wal_is_being_replayed() {
+    for is_replaying in [false, true] {
         let (flusher, live) = start(&open(&SimDisk::new()), model(3));
-        live.compactions.enqueue(live.store.view(), live.store.revision());
-        live.compactions.try_next().unwrap();
+        if !is_replaying {
+            live.compactions.try_next();
+        }
+        live.compactions.enqueue(live.store.begin_scan(), live.store.revision());
         write(&live, compact);
         flusher.commit().await.unwrap();
-        assert!(live.store.sizes().history_bytes > 0);
-        let alarm = Command::Alarm(pb::AlarmRequest { action: 1, member_id: 1, alarm: pb::AlarmType::Nospace.into() });
-        if has_alarm {
-            write(&live, |store| apply(store, &alarm));
-        } else {
-            live.compactions.finish(None);
-        }
+        assert_eq!(live.store.sizes().history_bytes == 0, is_replaying);
+        live.compactions.finish(None);
         flusher.commit().await.unwrap();
         assert_eq!(live.store.sizes().history_bytes, 0);
         flusher.close().await;

@@ -2,6 +2,7 @@
 
 mod flusher;
 mod low_space;
+mod peaks;
 mod transfer;
 
 use std::collections::BTreeSet;

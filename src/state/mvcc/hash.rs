@@ -2,8 +2,8 @@
 //! member and equal to etcd's.
 
 use super::crc_combine::combine;
-use super::key_index::{KeyIndex, KeyRange};
-use super::revision_iter::iter_by_revision;
+use super::key_index::{Entry, KeyIndex, KeyRange};
+use super::revision_iter::{Entries, iter_by_revision};
 use crate::proto::Version;
 
 /// The result of a `HashKV` computation.
@@ -17,26 +17,43 @@ pub struct HashKv {
     pub revision: i64,
 }
 
-/// Computes a CRC-32C over the bucket name `key`, followed by the bucket key and encoded `KeyValue`
-/// of each retained version up to `at_rev`, in revision order.
+/// The versions that a hash covers: those up to `at_rev`.
 ///
-/// A version at or before the compacted revision is included only if it is visible at `at_rev` and
-/// is not a tombstone, because etcd releases differ in whether they keep a tombstone at the
-/// compacted revision. If no key exists at `at_rev`, etcd treats its empty keep set as no filter,
-/// so everything that the compaction retained is included.
-pub fn hash_kv(index: &KeyIndex, compact_revision: i64, at_rev: i64) -> u32 {
-    let is_empty = index.count(KeyRange::new(&[], &[0]), at_rev) == 0;
-    hash(index, compact_revision, at_rev, if is_empty { compact_revision } else { at_rev })
+/// A version at or before the compacted revision is included only if it is visible at `visible_at`
+/// and is not a tombstone, because etcd releases differ in whether they keep a tombstone at the
+/// compacted revision.
+#[derive(Clone, Copy)]
+pub struct HashRange {
+    compact_revision: i64,
+    at_rev: i64,
+    visible_at: i64,
 }
 
-/// Computes the hash that etcd records while compacting to `at_rev`. The keep set is then that of
-/// this compaction. It is never empty, because it includes the last change even if that is a
-/// deletion.
-pub fn hash_before_compaction(index: &KeyIndex, compact_revision: i64, at_rev: i64) -> u32 {
-    hash(index, compact_revision, at_rev, at_rev)
+impl HashRange {
+    /// Returns the range of a `HashKV` request. If no key exists at `at_rev`, etcd treats its empty
+    /// keep set as no filter, so everything that the compaction retained is included.
+    pub fn of_request(index: &KeyIndex, compact_revision: i64, at_rev: i64) -> Self {
+        let is_empty = index.count(KeyRange::new(&[], &[0]), at_rev) == 0;
+        Self { compact_revision, at_rev, visible_at: if is_empty { compact_revision } else { at_rev } }
+    }
+
+    /// Returns the range that etcd hashes while compacting to `at_rev`. The keep set is then that of
+    /// this compaction. It is never empty, because it includes the last change even if that is a
+    /// deletion.
+    pub fn of_compaction(compact_revision: i64, at_rev: i64) -> Self {
+        Self { compact_revision, at_rev, visible_at: at_rev }
+    }
+
+    /// Computes a CRC-32C over the bucket name `key`, followed by the bucket key and encoded
+    /// `KeyValue` of each version in the range, in revision order.
+    pub fn hash(self, index: &impl Entries) -> HashKv {
+        // etcd reports -1 before the first compaction.
+        let compact_revision = if self.compact_revision == 0 { -1 } else { self.compact_revision };
+        HashKv { hash: checksum(index, self), compact_revision, revision: self.at_rev }
+    }
 }
 
-fn hash(index: &KeyIndex, compact_revision: i64, at_rev: i64, visible_at: i64) -> u32 {
+fn checksum(index: &impl Entries, HashRange { compact_revision, at_rev, visible_at }: HashRange) -> u32 {
     let versions = iter_by_revision(index, |entry| {
         let current = entry.version_at(visible_at).map(|version| version.revision());
         move |version: Version| {
@@ -53,14 +70,17 @@ fn hash(index: &KeyIndex, compact_revision: i64, at_rev: i64, visible_at: i64) -
 /// Iterates in revision order over the versions up to `at_rev` that survive a compaction at
 /// `compact_revision`.
 pub fn retained_versions(index: &KeyIndex, compact_revision: i64, at_rev: i64) -> impl Iterator<Item = Version> {
-    iter_by_revision(index, move |entry| {
-        let survivor = entry
-            .version_at(compact_revision)
-            .filter(|version| !version.is_tombstone || version.revision().main == compact_revision)
-            .map(|version| version.revision());
-        move |version: Version| {
-            let revision = version.revision();
-            revision.main <= at_rev && (revision.main > compact_revision || Some(revision) == survivor)
-        }
-    })
+    iter_by_revision(index, move |entry| retained_filter(entry, compact_revision, at_rev))
+}
+
+/// Returns the filter that selects [`retained_versions`] among those of `entry`.
+pub fn retained_filter(entry: Entry<'_>, compact_revision: i64, at_rev: i64) -> impl Fn(Version) -> bool + use<> {
+    let survivor = entry
+        .version_at(compact_revision)
+        .filter(|version| !version.is_tombstone || version.revision().main == compact_revision)
+        .map(|version| version.revision());
+    move |version: Version| {
+        let revision = version.revision();
+        revision.main <= at_rev && (revision.main > compact_revision || Some(revision) == survivor)
+    }
 }

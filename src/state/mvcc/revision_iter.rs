@@ -8,26 +8,41 @@
 use std::ops::Range;
 
 use super::key_index::{Entry, KeyIndex};
+use crate::base::memory_budget::{self, ReaderBytes};
 use crate::base::tunable::Tunable;
 use crate::proto::{Revision, Version};
 
 /// The target number of versions per run, at 48 bytes each.
 const RUN_VERSIONS: Tunable<usize> = Tunable::new(1 << 18, 6);
-/// The most runs. Beyond this, runs grow instead, so that the time stays linear in the index size
-/// and the memory is 3 bytes per version.
+/// The most runs. Beyond this, runs grow instead, so that the time stays linear in the index size.
+/// Only the memory budget can make them more numerous.
 const RUNS_MAX: usize = 16;
 /// One version in this many is sampled. It is prime, to avoid aliasing with periodic write
 /// patterns.
 const SAMPLE_INTERVAL: Tunable<usize> = Tunable::new(1021, 3);
 
-/// Iterates over versions, oldest first. `select` returns the filter for each entry's versions.
-pub fn iter_by_revision<'a, F: Fn(Version) -> bool>(
-    index: &'a KeyIndex,
+/// A source of index entries that can be scanned repeatedly.
+pub trait Entries {
+    /// Visits every entry, including deleted keys.
+    fn for_each(&self, visit: impl FnMut(Entry<'_>));
+}
 
-    select: impl Fn(Entry<'a>) -> F,
+impl Entries for KeyIndex {
+    fn for_each(&self, mut visit: impl FnMut(Entry<'_>)) {
+        Self::for_each(self, &mut visit);
+    }
+}
+
+/// Iterates over versions, oldest first. `select` returns the filter for each entry's versions.
+pub fn iter_by_revision<F: Fn(Version) -> bool>(
+    index: &impl Entries,
+    select: impl Fn(Entry<'_>) -> F,
 ) -> impl Iterator<Item = Version> {
     let (runs, versions_per_run) = plan_runs(index);
+    let reader_bytes = ReaderBytes::new(versions_per_run * size_of::<Version>());
     runs.into_iter().flat_map(move |revisions| {
+        // The iterator owns the charge.
+        let _charge = &reader_bytes;
         let mut versions = Vec::with_capacity(versions_per_run + versions_per_run / 8);
         index.for_each(|entry| {
             if entry.newest().revision() < revisions.start {
@@ -54,7 +69,7 @@ fn sort_key(revision: Revision) -> i128 {
 
 /// Returns the contiguous revision ranges of the runs, and the approximate number of versions per
 /// run.
-fn plan_runs(index: &KeyIndex) -> (Vec<Range<Revision>>, usize) {
+fn plan_runs(index: &impl Entries) -> (Vec<Range<Revision>>, usize) {
     let (mut sample, mut versions) = (Vec::new(), 0_usize);
     index.for_each(|entry| {
         entry.versions().for_each(|version| {
@@ -66,6 +81,7 @@ fn plan_runs(index: &KeyIndex) -> (Vec<Range<Revision>>, usize) {
     });
     sample.sort_unstable();
     let runs = versions.div_ceil(RUN_VERSIONS.get()).clamp(1, RUNS_MAX);
+    let runs = runs.max((versions * size_of::<Version>()).div_ceil(memory_budget::SORTED_VERSIONS.bytes()));
     let ends = (1..runs).map(|run| sample[run * sample.len() / runs]);
     let [first, last] = [i64::MIN, i64::MAX].map(|bound| Revision { main: bound, sub: bound });
     let bounds: Vec<Revision> = std::iter::once(first).chain(ends).chain([last]).collect();

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::hash::{self, HashKv};
+use super::hash::{self, HashKv, HashRange};
 use super::key_index::{KeyIndex, KeyRange, NEWEST};
 use super::range::Reader;
 use super::read_budget::ReadBudget;
@@ -155,25 +155,14 @@ impl View {
     /// # Errors
     /// [`Error::Compacted`] or [`Error::FutureRevision`].
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, Error> {
-        self.hash(revision, hash::hash_kv)
+        Ok(self.hash_range(revision)?.hash(&self.index))
     }
 
-    /// Computes the hash that etcd records for a compaction to `revision`. The view must predate
-    /// that compaction.
-    ///
-    /// # Errors
-    /// See [`View::hash_kv`].
-    pub fn hash_before_compaction(&self, revision: i64) -> Result<HashKv, Error> {
-        self.hash(revision, hash::hash_before_compaction)
-    }
-
-    fn hash(&self, revision: i64, hash: fn(&KeyIndex, i64, i64) -> u32) -> Result<HashKv, Error> {
+    pub(in crate::state) fn hash_range(&self, revision: i64) -> Result<HashRange, Error> {
         // etcd takes a negative revision literally, so the hash covers no records.
         let at_rev =
             if revision < 0 { revision } else { self.reader(None).resolve_revision(revision)?.min(self.revision) };
-        // etcd reports -1 before the first compaction.
-        let compact_revision = if self.compact_revision == 0 { -1 } else { self.compact_revision };
-        Ok(HashKv { hash: hash(&self.index, self.compact_revision, at_rev), compact_revision, revision: at_rev })
+        Ok(HashRange::of_request(&self.index, self.compact_revision, at_rev))
     }
 
     fn reader<'a>(&'a self, budget: Option<&'a ReadBudget>) -> Reader<'a> {

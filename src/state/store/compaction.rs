@@ -15,6 +15,8 @@ use crate::state::mvcc::key_index::Garbage;
 pub struct CompactSlice {
     /// True if nothing is left to drop for the current compacted revision and `up_to`.
     pub done: bool,
+    /// True if the rest must wait for a [scan](super::scan).
+    pub is_held: bool,
     /// The main revision up to which compaction is complete. Older versions remain only if they are
     /// visible at it.
     pub completed_revision: i64,
@@ -40,9 +42,11 @@ impl Store {
             pruned_log = Some(data.index.prune_key_count_log(compacted));
             cursor.pruned_revision = compacted;
         }
-        if cursor.current.is_none() && target > cursor.completed_revision {
-            cursor.current = Some(CompactionPass { revision: target, next_key: None });
+        let allowed = target.min(self.scans.compaction_limit());
+        if cursor.current.is_none() && allowed > cursor.completed_revision {
+            cursor.current = Some(CompactionPass { revision: allowed, next_key: None });
         }
+        let is_held = cursor.current.is_none() && target > cursor.completed_revision;
         if let Some(current) = &mut cursor.current {
             let at_rev = current.revision;
             current.next_key = data.index.compact(current.next_key.as_deref(), at_rev, keys_max, &mut garbage);
@@ -74,6 +78,12 @@ impl Store {
                 data.sizes.history_bytes = data.sizes.history_bytes.saturating_sub(bytes);
             }
         }
-        CompactSlice { done, completed_revision, dropped }
+        CompactSlice { done, is_held, completed_revision, dropped }
+    }
+
+    /// Returns true if the index may still have versions that a compaction has made unreachable.
+    pub fn is_compaction_pending(&self) -> bool {
+        let completed_revision = self.writer.lock().completed_revision;
+        completed_revision < self.compact_revision()
     }
 }

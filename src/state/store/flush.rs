@@ -9,6 +9,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::Store;
+use crate::base::memory_budget;
 use crate::proto::{Record, Revision};
 use crate::state::mvcc::records::Records;
 use crate::storage::data_file::{DataFile, tombstone_bytes_max};
@@ -85,7 +86,7 @@ impl Store {
             let bytes = unflushed.records.pushed_bytes();
             data.flushed = Flushed { revision: unflushed.revision, bytes, dropped: Arc::default() };
             data.records.set_files(files);
-            data.records.trim(bytes, heap_bytes);
+            data.records.trim(bytes, heap_bytes.min(memory_budget::cache_bytes_max() as u64));
             drop(data.index.trim_key_count_log());
         }
     }

@@ -69,7 +69,8 @@ impl Holds {
         for held in self.0.lock().iter().filter_map(Weak::upgrade).filter(|held| held.revision < revision) {
             let mut state = held.state.lock();
             if matches!(*state, State::Retained) {
-                *state = State::Pinned { view: data.view(), was_read: true };
+                *state =
+                    if data.is_unloaded { State::Evicted } else { State::Pinned { view: data.view(), was_read: true } };
             }
         }
     }
@@ -99,7 +100,7 @@ impl Store {
         member_scope::fence();
         let data = self.data.read();
         match &mut *hold.0.state.lock() {
-            State::Retained => Some(data.view()),
+            State::Retained => (!data.is_unloaded).then(|| data.view()),
             State::Pinned { view, was_read } => {
                 *was_read = true;
                 Some(view.clone())

@@ -2,6 +2,9 @@
 
 use super::Store;
 
+/// The memory per lease that a manifest or an export takes to list and encode it.
+const LISTED_LEASE_BYTES: u64 = 96;
+
 /// Memory usage in bytes. The block cache is excluded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemoryUsage {
@@ -14,6 +17,13 @@ pub struct MemoryUsage {
 }
 
 impl Store {
+    /// Returns the most extra memory that an operation needs which neither streams nor can be refused.
+    /// Receiving a snapshot opens a second set of data files, and every manifest lists the leases.
+    pub fn peak_bytes(&self) -> u64 {
+        let file_bytes: u64 = self.data.read().records.files().iter().map(|file| file.memory_bytes()).sum();
+        file_bytes + self.lease_count() as u64 * LISTED_LEASE_BYTES
+    }
+
     /// Estimates memory usage by scanning the index, or a sample of a large one. The scan takes
     /// about a millisecond per million keys and holds no lock.
     pub fn memory_usage(&self) -> MemoryUsage {

@@ -12,10 +12,13 @@
 //! Only the holder of `writer` takes both other locks, so their order does not matter.
 
 pub mod compaction;
+pub mod export;
 pub mod flush;
 pub mod hold;
 pub mod memory_usage;
 pub mod restore;
+pub mod scan;
+pub mod unload;
 
 use std::collections::BTreeMap;
 
@@ -23,7 +26,6 @@ use parking_lot::{Mutex, RwLock};
 
 use super::event::SharedBatch;
 use super::mvcc::compaction_cursor::CompactionCursor;
-use super::mvcc::hash::HashKv;
 use super::mvcc::history::{self, ReadLimits};
 use super::mvcc::key_index::KeyIndex;
 use super::mvcc::range::Reader;
@@ -70,6 +72,10 @@ pub struct Store {
     pub(in crate::state) auth: AuthStore,
     /// The revisions that responses are still reading.
     pub(in crate::state) holds: hold::Holds,
+    /// The scans that physical compaction waits for.
+    scans: scan::Scans,
+    /// Held while the keys are [unloaded](unload). Lock it before all others.
+    reload: Mutex<()>,
 }
 
 /// The state that readers share with the writer.
@@ -99,6 +105,8 @@ pub(crate) struct StoreData {
     pub is_replica: bool,
     /// The number of calls to [`Store::replace`].
     pub generation: u64,
+    /// True after [`Store::unload`]. `index` is then empty, and must not be served.
+    pub is_unloaded: bool,
 }
 
 impl Default for Store {
@@ -123,13 +131,22 @@ impl Store {
             downgrade: None,
             is_replica: false,
             generation: 0,
+            is_unloaded: false,
         };
         Self::from_parts(Leases::default(), data, Auth::default())
     }
 
     pub(in crate::state) fn from_parts(leases: Leases, data: StoreData, auth: Auth) -> Self {
         let (leases, data) = (RwLock::new(leases), RwLock::new(data));
-        Self { writer: Mutex::default(), leases, data, auth: AuthStore::new(auth), holds: hold::Holds::default() }
+        Self {
+            writer: Mutex::default(),
+            leases,
+            data,
+            auth: AuthStore::new(auth),
+            holds: hold::Holds::default(),
+            scans: scan::Scans::default(),
+            reload: Mutex::default(),
+        }
     }
 
     /// Atomically replaces the state with `other`, as when installing a snapshot. Existing views
@@ -166,6 +183,8 @@ impl Store {
             data: RwLock::new(std::mem::replace(&mut *data, other_data)),
             auth,
             holds: hold::Holds::default(),
+            scans: scan::Scans::default(),
+            reload: Mutex::default(),
         }
     }
 
@@ -175,9 +194,10 @@ impl Store {
         self.data.read().generation
     }
 
-    /// Returns a consistent view of the latest state. Unwinds on a thread of a failed member.
+    /// Returns a consistent view of the latest state. Waits while the keys are [unloaded](unload).
+    /// Unwinds on a thread of a failed member.
     pub fn view(&self) -> View {
-        let view = self.data.read().view();
+        let view = self.loaded_data().view();
         member_scope::fence();
         view
     }
@@ -230,7 +250,8 @@ impl Store {
 
     /// Returns the batches after revision `after` that are on the heap, even if they are compacted.
     pub fn heap_batches(&self, after: i64) -> impl Iterator<Item = SharedBatch> + use<> {
-        let View { records, revision, .. } = self.view();
+        let View { records, revision, .. } = self.data.read().view();
+        member_scope::fence();
         (records.first_heap_revision().max(after + 1)..=revision).map_while(move |main| records.batch(main).cloned())
     }
 
@@ -240,7 +261,7 @@ impl Store {
         limits: ReadLimits,
         needs_previous: bool,
     ) -> Result<Vec<SharedBatch>, CompactedAt> {
-        let view = self.data.read().view();
+        let view = self.loaded_data().view();
         if after.saturating_add(1) < view.compact_revision {
             return Err(CompactedAt(view.compact_revision));
         }
@@ -257,7 +278,7 @@ impl Store {
     /// Returns a lease with its keys. There may be a million keys, and lease changes block while
     /// they are copied.
     pub fn lease(&self, id: i64) -> Option<LeaseInfo> {
-        self.leases.read().info(id)
+        self.loaded_leases().info(id)
     }
 
     /// Returns a lease's granted TTL in seconds, or `None` if it does not exist.
@@ -267,7 +288,7 @@ impl Store {
 
     /// Returns the number of keys attached to a lease.
     pub fn lease_key_count(&self, id: i64) -> usize {
-        self.leases.read().key_count(id)
+        self.loaded_leases().key_count(id)
     }
 
     /// Returns the number of leases.
@@ -348,15 +369,6 @@ impl Store {
     /// Returns the attributes published under `id`.
     pub fn member(&self, id: u64) -> Option<pb::Member> {
         self.data.read().members.get(&id).cloned()
-    }
-
-    /// Computes etcd's `HashKV` up to `revision`, where 0 means the latest. Runs on a view, so it
-    /// does not block the writer.
-    ///
-    /// # Errors
-    /// [`Error::Compacted`] or [`Error::FutureRevision`].
-    pub fn hash_kv(&self, revision: i64) -> Result<HashKv, Error> {
-        self.view().hash_kv(revision)
     }
 
     /// Returns the metadata that accompanies the records in a manifest or snapshot. Waits for any

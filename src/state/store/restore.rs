@@ -21,23 +21,20 @@ impl Store {
     /// # Errors
     /// Fails if a file is unreadable, out of order or newer than `meta`.
     pub fn load<'a>(
-        meta: Meta,
+        mut meta: Meta,
         files: impl Iterator<Item = (&'a Arc<DataFile>, &'a [u8])>,
         mut copies: EntryBlocks,
     ) -> io::Result<(Self, usize)> {
         let (mut data, mut leases) = (Self::new().data.into_inner(), Leases::new(&meta.leases));
+        drop(std::mem::take(&mut meta.leases));
         let (mut loaded, mut blocks_read) = (Vec::<Arc<DataFile>>::new(), 0);
         let (mut batch, batch_bytes_max) = (Batch::default(), memory_budget::FLUSH.bytes());
         for (file, dead) in files {
             check_cancelled()?;
-            if loaded.last().is_some_and(|last| last.last_revision() >= file.first_revision())
-                || file.last_revision().main > meta.revision
-            {
-                return Err(invalid(format!("{}: the revisions are out of order", file.path().display())));
-            }
+            check_order(loaded.last(), file, &meta)?;
             blocks_read += file.for_each_entry(dead, &mut copies, |key, version| {
                 batch.push(&key, &version);
-                if batch.bytes.len() >= batch_bytes_max {
+                if batch.memory_bytes() >= batch_bytes_max {
                     batch.drain_into(&mut data, &mut leases);
                 }
             })?;
@@ -53,6 +50,22 @@ impl Store {
         data.downgrade = meta.downgrade;
         data.is_replica = meta.is_replica;
         Ok((Self::from_parts(leases, data, Auth::new(meta.auth)), blocks_read))
+    }
+
+    /// Fails if [`Store::load`] would, but keeps nothing in memory. Blocks.
+    ///
+    /// # Errors
+    /// See [`Store::load`].
+    pub fn check_loadable<'a>(
+        meta: &Meta,
+        files: impl Iterator<Item = (&'a Arc<DataFile>, &'a [u8])>,
+    ) -> io::Result<()> {
+        let mut previous = None;
+        for (file, dead) in files {
+            check_order(previous.replace(file), file, meta)?;
+            file.for_each_entry(dead, &mut EntryBlocks::new(), |_, _| ())?;
+        }
+        Ok(())
     }
 
     /// Writes `records`, which must be in revision order, to new files in `dir` and loads the store.
@@ -85,6 +98,15 @@ impl Store {
     }
 }
 
+fn check_order(previous: Option<&Arc<DataFile>>, file: &DataFile, meta: &Meta) -> io::Result<()> {
+    if previous.is_some_and(|previous| previous.last_revision() >= file.first_revision())
+        || file.last_revision().main > meta.revision
+    {
+        return Err(invalid(format!("{}: the revisions are out of order", file.path().display())));
+    }
+    Ok(())
+}
+
 /// Versions that wait to be added in key order. In revision order, each would miss the CPU caches
 /// at several levels of a large index.
 #[derive(Default)]
@@ -95,6 +117,11 @@ struct Batch {
 }
 
 impl Batch {
+    /// Includes the buffer that sorting needs.
+    fn memory_bytes(&self) -> usize {
+        self.bytes.len() + 2 * size_of_val(&*self.keys)
+    }
+
     fn push(&mut self, key: &[u8], version: &Version) {
         self.keys.push(self.bytes.len() as u32..(self.bytes.len() + key.len()) as u32);
         self.bytes.extend_from_slice(key);

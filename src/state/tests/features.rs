@@ -570,7 +570,7 @@ fn hash_kv_matches_etcd() {
             "put" => drop(apply_ok(&store, &put_leased(words[1], words[2], number(3)))),
             "del" => drop(apply_ok(&store, &delete(words[1], words[2].trim_matches('-')))),
             "compact" => {
-                compacted = Some(store.view().hash_before_compaction(number(1)).unwrap());
+                compacted = Some(store.hash_before_compaction(&store.begin_scan(), number(1)).unwrap());
                 apply_ok(&store, &compact(number(1)));
             }
             "txn" => {

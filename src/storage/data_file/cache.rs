@@ -10,6 +10,8 @@ pub(super) struct Cache<K, V> {
     clock: VecDeque<K>,
     weight: usize,
     capacity: usize,
+    /// The part of `capacity` that may be used at present.
+    limit: usize,
 }
 
 struct Slot<V> {
@@ -20,7 +22,15 @@ struct Slot<V> {
 
 impl<K: Copy + Eq + Hash, V: Clone> Cache<K, V> {
     pub fn new(capacity: usize) -> Self {
-        Self { slots: HashMap::new(), clock: VecDeque::new(), weight: 0, capacity }
+        Self { slots: HashMap::new(), clock: VecDeque::new(), weight: 0, capacity, limit: capacity }
+    }
+
+    /// Evicts values until their weight is at most `limit`, and keeps it there.
+    pub fn set_limit(&mut self, limit: usize) {
+        self.limit = limit.min(self.capacity);
+        while self.weight > self.limit {
+            self.evict();
+        }
     }
 
     pub fn weight(&self) -> usize {
@@ -35,10 +45,10 @@ impl<K: Copy + Eq + Hash, V: Clone> Cache<K, V> {
 
     /// Adds a value, unless its key is present or it exceeds the whole capacity.
     pub fn insert(&mut self, key: K, value: V, weight: usize) {
-        if weight > self.capacity || self.slots.contains_key(&key) {
+        if weight > self.limit || self.slots.contains_key(&key) {
             return;
         }
-        while self.weight + weight > self.capacity {
+        while self.weight + weight > self.limit {
             self.evict();
         }
         self.slots.insert(key, Slot { value, weight, was_used: false });
@@ -83,5 +93,11 @@ mod tests {
         cache.insert(100, 100, 11);
         assert_eq!([1, 99, 100].map(|key| cache.get(key)), [None, Some(99), None]);
         assert_eq!((cache.remove(0), cache.weight()), (Some(0), 6));
+        for (limit, weight) in [(4, 3), (usize::MAX, 9)] {
+            cache.set_limit(limit);
+            assert!(cache.weight() <= weight);
+            (0..10).for_each(|key| cache.insert(key, key, 3));
+            assert_eq!(cache.weight(), weight);
+        }
     }
 }

@@ -8,6 +8,7 @@
 
 mod block_index;
 mod cache;
+mod entry_blocks;
 pub mod format;
 mod garbage;
 mod reader;
@@ -29,8 +30,9 @@ use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 
 use self::cache::Cache;
+pub use self::entry_blocks::EntryBlocks;
 pub use self::format::{FileMeta, invalid};
-pub use self::reader::{DataFile, EntryBlocks};
+pub use self::reader::DataFile;
 pub use self::salvage::Salvaged;
 pub use self::writer::{BlockWriter, Writer, estimate_stored_bytes, tombstone_bytes_max};
 use super::disk_space::require_free_space;
@@ -207,6 +209,11 @@ impl DataFiles {
     /// Returns the memory that the block cache uses.
     pub fn cached_bytes(&self) -> u64 {
         self.blocks.lock().weight() as u64
+    }
+
+    /// Keeps the block cache within `bytes`, if that is less than its capacity.
+    pub fn limit_cache(&self, bytes: usize) {
+        self.blocks.lock().set_limit(bytes);
     }
 
     /// Returns the key for new files.

@@ -1,6 +1,5 @@
 //! Reads one data file.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,7 +14,7 @@ use prost::Message;
 use super::block_index::BlockIndex;
 use super::format::{self, Framing, Item, KEY_FRAME, LENGTH_BYTES, PREAMBLE};
 use super::garbage::{Garbage, is_dead};
-use super::{DataFiles, FileMeta, SUSPECT, invalid, is_data_loss, with_path};
+use super::{DataFiles, EntryBlocks, FileMeta, SUSPECT, invalid, is_data_loss, with_path};
 use crate::proto::keys::WrappedKey;
 use crate::proto::{Record, RecordSource, Revision, Version};
 use crate::storage::encryption::{self, DataKey};
@@ -28,9 +27,6 @@ const SCAN_BYTES: u64 = 256 << 10;
 /// A read that lacks a descriptor or memory is retried for ten seconds.
 const RETRIES_MAX: u32 = 200;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-
-/// Copies of entry blocks from the index, by the revision of their first entry.
-pub type EntryBlocks = BTreeMap<Revision, Bytes>;
 
 /// The frames of a file, without its block index.
 pub(super) struct Frames {
@@ -171,6 +167,23 @@ impl DataFile {
     /// Returns the revision of the last record.
     pub fn last_revision(&self) -> Revision {
         self.index.revision(self.index.record_count() - 1)
+    }
+
+    /// Returns the position in the file of the record at `revision`, if there is one.
+    pub fn ordinal(&self, revision: Revision) -> Option<usize> {
+        self.index.find(revision).ok()
+    }
+
+    /// Returns the number of records, live or not.
+    pub fn record_count(&self) -> usize {
+        self.index.record_count()
+    }
+
+    /// Returns the versions in entry block `number` that are not in the bitmap `omitted`. A failure
+    /// stops the member.
+    pub fn read_versions(&self, number: usize, omitted: &[u8]) -> io::Result<Vec<Version>> {
+        let entries = self.require(|| self.entries(number, None, omitted))?;
+        Ok(entries.into_iter().map(|(_, version)| version).collect())
     }
 
     /// Returns true if the file lacks the current key.

@@ -1,9 +1,7 @@
 //! Computes etcd's `HashKV` directly from the records of a snapshot file, without building a store.
 //! The result is an independent check that a store restored from the file matches etcd's.
 
-use std::collections::{HashMap, HashSet};
-
-use super::{Bucket, Error, SnapshotReader};
+use super::{Bucket, Error, LiveKeySummary, LiveKeys, SnapshotReader};
 use crate::proto::Fields;
 use crate::storage::backend::RevisionKey;
 
@@ -52,9 +50,11 @@ impl SnapshotReader {
         }
         let revision = target.min(newest);
         let mut hash = crc32c::crc32c(Bucket::Key.name().as_bytes());
+        let mut superseded = live.superseded.into_iter();
         self.for_each_revision(|key, bytes, value| {
+            let is_live = superseded.next() == Some(false) && !key.tombstone;
             // etcd skips this filter if the set of live revisions is empty.
-            let is_dropped = key.main <= compact_revision && !live.is_empty() && !live.contains(&(key.main, key.sub));
+            let is_dropped = key.main <= compact_revision && live.keys > 0 && !is_live;
             // etcd versions differ in whether compaction keeps a tombstone at the compacted
             // revision, so such tombstones are excluded.
             let is_boundary_tombstone = key.main == compact_revision && key.tombstone;
@@ -66,32 +66,26 @@ impl SnapshotReader {
         Ok(HashKv { hash, revision, compact_revision })
     }
 
-    /// Returns the newest revision in the file, and the latest revision of each key that is live at
-    /// `revision`. The set is only needed after a compaction, and is empty otherwise.
-    fn live_revisions_at(&self, revision: i64, compact_revision: i64) -> Result<(i64, HashSet<(i64, i64)>), Error> {
+    /// Returns the newest revision in the file, and the records that are superseded at `revision`.
+    /// The summary is only needed after a compaction, and is empty otherwise.
+    fn live_revisions_at(&self, revision: i64, compact_revision: i64) -> Result<(i64, LiveKeySummary), Error> {
         if compact_revision < 0 {
             let newest =
                 |key: Vec<u8>| RevisionKey::decode(&key).map(|key| key.main).ok_or_else(|| self.bad_revision(&key));
-            return Ok((self.last_key(Bucket::Key)?.map_or(Ok(0), newest)?, HashSet::new()));
+            return Ok((self.last_key(Bucket::Key)?.map_or(Ok(0), newest)?, LiveKeys::default().finish()));
         }
         let mut newest = 0;
-        let mut live: HashMap<Box<[u8]>, (i64, i64)> = HashMap::new();
+        let mut live = LiveKeys::default();
         self.for_each_revision(|key, bytes, value| {
             newest = key.main;
             if key.main > revision {
                 return Ok(());
             }
             let name = &value[Fields::parse(value).map_err(|_| self.bad_revision(bytes))?.key];
-            if key.tombstone {
-                live.remove(name);
-            } else if let Some(latest) = live.get_mut(name) {
-                *latest = (key.main, key.sub);
-            } else {
-                live.insert(name.into(), (key.main, key.sub));
-            }
+            live.add(name, key.tombstone, true);
             Ok(())
         })?;
-        Ok((newest, live.into_values().collect()))
+        Ok((newest, live.finish()))
     }
 
     /// Calls `visit` with the decoded key, raw key and record of each revision.

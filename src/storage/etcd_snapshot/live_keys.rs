@@ -15,7 +15,7 @@ const INDEX_SHIFT: u32 = 2;
 const IS_TOMBSTONE: u128 = 1;
 const IS_COMPACTED: u128 = 2;
 /// Minimum number of entries to accumulate before deduplicating.
-const DEDUP_ENTRIES_MIN: Tunable<usize> = Tunable::new(1 << 21, 3);
+const DEDUP_ENTRIES_MIN: Tunable<usize> = Tunable::new(1 << 18, 3);
 
 /// Accumulates records in order to count the live keys.
 #[derive(Debug, Default)]
@@ -47,7 +47,7 @@ impl LiveKeys {
         let flags = (u128::from(is_tombstone) * IS_TOMBSTONE) | (u128::from(is_compacted) * IS_COMPACTED);
         self.entries.push(hash << HASH_SHIFT | index << INDEX_SHIFT | flags);
         self.superseded.push(false);
-        if self.entries.len() >= DEDUP_ENTRIES_MIN.get().max(2 * self.deduped_len) {
+        if self.entries.len() >= DEDUP_ENTRIES_MIN.get().max(self.deduped_len + self.deduped_len / 2) {
             self.dedup();
         }
     }

@@ -130,7 +130,7 @@ impl EntryIndex {
 
     /// Evicts written entries, oldest first, until the cache fits its budget.
     pub fn evict(&mut self) {
-        while self.cache_bytes > self.cache_bytes_max {
+        while self.cache_bytes > self.cache_bytes_max.min(crate::base::memory_budget::cache_bytes_max()) {
             let oldest = self.offsets.get(self.first_cached());
             if oldest.position == UNWRITTEN {
                 break;

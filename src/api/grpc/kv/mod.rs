@@ -324,6 +324,7 @@ impl Kv {
         if !serializable {
             self.node.read_barrier().await?;
         }
+        self.node.wait_for_index().await?;
         Ok(self.node.store().view())
     }
 }

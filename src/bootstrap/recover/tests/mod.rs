@@ -4,6 +4,7 @@ mod conversion;
 mod refusals;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::mpsc::sync_channel;
 
 use bytes::Bytes;
 

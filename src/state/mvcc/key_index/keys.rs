@@ -1,7 +1,7 @@
 //! The keys of a leaf, which store their common prefix once.
 
 use super::search::{common_prefix_len, find, head};
-use super::slices::Slices;
+use super::slices::{Slices, reserve_one};
 
 /// Sorted keys.
 #[derive(Clone, Debug, Default)]
@@ -57,6 +57,7 @@ impl Keys {
     /// Inserts `key` at its insertion point `pos`.
     pub fn insert(&mut self, pos: usize, key: &[u8]) {
         if let Some(suffix) = key.strip_prefix(&*self.prefix).filter(|_| self.len() > 0) {
+            reserve_one(&mut self.heads);
             self.heads.insert(pos, head(suffix, 0));
             return self.suffixes.insert(pos, suffix);
         }

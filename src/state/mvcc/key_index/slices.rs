@@ -3,6 +3,15 @@
 /// A full buffer grows by 1/N, because doubling would leave much of the index unused.
 const GROWTH_DIVISOR: usize = 4;
 
+/// Makes room for one more item. A start inserts keys in another order than the clients did, so with
+/// much spare capacity it would build a larger index than the one that fitted before.
+pub fn reserve_one<T>(items: &mut Vec<T>) {
+    const STEP: usize = 8;
+    if items.len() == items.capacity() {
+        items.reserve_exact(STEP - items.len() % STEP);
+    }
+}
+
 /// Byte strings, stored back to back.
 #[derive(Clone, Debug, Default)]
 pub struct Slices {
@@ -44,6 +53,7 @@ impl Slices {
 
     /// Inserts a string at `pos`.
     pub fn insert(&mut self, pos: usize, slice: &[u8]) {
+        reserve_one(&mut self.ends);
         self.ends.insert(pos, self.start(pos) as u32);
         self.set(pos, slice);
     }

@@ -21,7 +21,6 @@ pub struct SledConfig {
     pub dir: PathBuf,
     pub cache_bytes: usize,
     pub open_timeout: Duration,
-    pub bytes_per_second: Option<u64>,
     pub cipher: Option<Cipher>,
 }
 

@@ -8,8 +8,11 @@ use crate::base::tunable::Tunable;
 use crate::base::{memory_budget, os};
 use crate::storage::backend::{Backend, Error, MAIN_ZERO};
 
-/// Limit on sled's cache during verification in a serving member.
+/// Limit on sled's cache during a scan.
 pub(super) const SCAN_CACHE_BYTES_MAX: Tunable<u64> = Tunable::new(16 << 20, 64 << 10);
+const SCAN_CACHE_BYTES_MIN: u64 = 2 << 20;
+/// The key index takes at least this much memory for a typical entry block.
+const LOADED_ENTRY_BYTES: u64 = 512;
 /// Reopening sled takes time proportional to its leaf count. Above this many entries, the cache
 /// limit scales with the entry count, which keeps the amortized cost per byte constant.
 pub(super) const SMALL_ENTRIES_MAX: Tunable<u64> = Tunable::new(1 << 19, 1 << 10);
@@ -42,7 +45,7 @@ impl SledBackend {
 
     /// Closes and reopens sled, which must have been flushed, and checks that it still holds
     /// `checksum`.
-    pub(super) fn reopen(&mut self, checksum: Option<&[u8]>) -> Result<(), Error> {
+    pub(super) fn reopen(&self, checksum: Option<&[u8]>) -> Result<(), Error> {
         let db = self.db.take();
         let reopened = catch_panic("reopen", || {
             drop(db);
@@ -55,10 +58,10 @@ impl SledBackend {
             mem::forget(db);
             return Err(self.corrupt("the content checksum changed while the backend was reopened".to_owned()));
         }
-        self.db = Some(db);
-        self.reopen_count += 1;
+        self.db.replace(Some(db));
+        self.reopen_count.update(|count| count + 1);
         tracing::debug!(
-            reopen_count = self.reopen_count,
+            reopen_count = self.reopen_count.get(),
             cached_bytes = self.cached_bytes.get(),
             "reopened the backend to release memory"
         );
@@ -71,8 +74,12 @@ impl SledBackend {
     }
 }
 
-pub(super) fn scan_cache_bytes_max() -> u64 {
-    SCAN_CACHE_BYTES_MAX.get().min(memory_budget::INDEX_BACKEND.bytes() as u64)
+/// Returns the bytes that a scan may read before it reopens sled, after `visited` of `entries`. The
+/// limit shrinks toward the end, so that a start lends sled only memory that its keys have yet to take.
+pub(super) fn scan_cache_bytes_max(entries: u64, visited: u64) -> u64 {
+    let budget = memory_budget::INDEX_BACKEND.bytes().min(memory_budget::cache_bytes_max());
+    let bytes_max = scaled_cache_limit(SCAN_CACHE_BYTES_MAX.get().min(budget as u64), entries);
+    entries.saturating_sub(visited).saturating_mul(LOADED_ENTRY_BYTES).max(SCAN_CACHE_BYTES_MIN).min(bytes_max)
 }
 
 /// Scales the cache limit `bytes` of a small database to a database with `entries` entries.

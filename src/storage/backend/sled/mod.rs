@@ -16,7 +16,7 @@
 //! | A metadata snapshot without a log is deleted | An empty log is created first |
 //! | A failed instance keeps its file lock | `advance_generation` relinks the files |
 //! | A full disk is a permanent failure | `check_free_space` before calling sled |
-//! | Accessed data stays in memory despite the cache limit | [`SledBackend::reopen_if_over`] |
+//! | Accessed data stays in memory despite the cache limit | `cache` reopens sled, also during a scan |
 //! | A bounded range also reads the leaves past its end | Ranges have no upper bound |
 //! | A 128-entry leaf is rewritten in full | Values of about 4 KB; a separate leaf for meta keys |
 //!
@@ -36,7 +36,7 @@
 //! revision, is the associated data.
 
 use std::any::Any;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::mem;
 use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -44,12 +44,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::cache::scan_cache_bytes_max;
 use self::legacy::BlobCache;
 use self::manifest::{ContentChecksum, Manifest};
 use self::quarantine::discard_quarantined;
 use self::sync::{dir_size_bytes, io_error};
 use self::verify::ScanSummary;
-use super::{Backend, Error, REVISIONS_END, REVISIONS_START, Visitor, WriteBatch, assert_key, is_reserved};
+use self::write::ENTRY_OVERHEAD_BYTES;
+use super::{Backend, Error, MAIN_ZERO, REVISIONS_END, REVISIONS_START, Visitor, WriteBatch, assert_key, is_reserved};
 use crate::storage::encryption::{Cipher, DataKey};
 use crate::storage::fs::{Disk, RealDisk};
 
@@ -86,8 +88,6 @@ pub struct SledConfig {
     /// The backend is quarantined if opening and checking make no read progress for this long. A
     /// large backend on a slow disk therefore does not time out.
     pub open_timeout: Duration,
-    /// Rate limit for verification in a serving member. `None` means unlimited.
-    pub bytes_per_second: Option<u64>,
     /// Provides the data keys. `None` if values are unencrypted.
     pub cipher: Option<Cipher>,
 }
@@ -115,7 +115,8 @@ pub struct SledBackend {
     /// The data key that encrypts values. Fixed for the lifetime of the database.
     key: Option<Arc<DataKey>>,
     /// `None` only while reopening.
-    db: Option<Db>,
+    db: RefCell<Option<Db>>,
+    /// Until verification ends, this is the checksum in the manifest.
     checksum: ContentChecksum,
     /// The highest key ever written. Writes above it skip the lookup of the old value.
     max_key: Vec<u8>,
@@ -134,7 +135,7 @@ pub struct SledBackend {
     /// Approximate leaf number of the last point read.
     last_leaf: Cell<u64>,
     /// Number of times sled was reopened to release memory.
-    reopen_count: u64,
+    reopen_count: Cell<u64>,
     /// True until verification starts. Before that, a full scan of the revisions saves its result
     /// in `revision_summary` so that they are read only once.
     is_unverified: bool,
@@ -157,7 +158,8 @@ impl SledBackend {
 
     /// Calls into sled. A panic, or any error other than a visitor's, poisons the backend.
     fn with_db<T>(&self, operation: &'static str, run: impl FnOnce(&Db) -> Result<T, Error>) -> Result<T, Error> {
-        let Some(db) = self.db.as_ref().filter(|_| !self.poisoned.get()) else {
+        let db = self.db.borrow();
+        let Some(db) = db.as_ref().filter(|_| !self.poisoned.get()) else {
             return Err(Error::Failed);
         };
         catch_panic(operation, || run(db)).inspect_err(|error| self.poisoned.set(!matches!(error, Error::Visitor(_))))
@@ -172,25 +174,46 @@ impl SledBackend {
         // sled loads the entry's entire leaf, which holds neighbouring revisions and is typically
         // half full.
         let leaf = key.first_chunk::<8>().map_or(0, |main| u64::from_be_bytes(*main) / (FANOUT / 2) as u64);
-        if self.last_leaf.replace(leaf) != leaf {
-            self.charge_cache(entry.as_ref().map_or(0, |entry| (entry.len() * FANOUT / 2) as u64));
-        }
+        let entries = if self.last_leaf.replace(leaf) == leaf { 1 } else { FANOUT / 2 };
+        self.charge_cache(entry.as_ref().map_or(0, |entry| (entry.len() * entries) as u64));
         Ok(entry)
     }
 
     /// Visits the raw sled entries from `from` up to, but excluding, the optional bound `to`.
-    fn scan_raw(&self, db: &Db, from: &[u8], to: Option<&[u8]>, visit: &mut Visitor<'_>) -> Result<(), Error> {
-        for entry in db.range(from..) {
-            let (key, value) = entry.map_err(io_error("read", &self.config.dir))?;
-            if to.is_some_and(|to| *key >= *to) {
-                break;
-            }
-            self.charge_cache((key.len() + value.len()) as u64);
-            if let ControlFlow::Break(()) = visit(&key, &value)? {
-                break;
-            }
+    /// sled must have been flushed, because it is reopened whenever it has cached too much.
+    fn scan_raw(
+        &self,
+        from: &[u8],
+        to: Option<&[u8]>,
+        mut visit: impl FnMut(&Db, &[u8], &[u8]) -> Result<ControlFlow<()>, Error>,
+    ) -> Result<(), Error> {
+        let mut from = from.to_vec();
+        let mut visited = 0;
+        loop {
+            let cached_bytes_max = self.cached_bytes.get() + scan_cache_bytes_max(self.checksum.entries, visited);
+            let next = self.with_db("scan", |db| {
+                for entry in db.range(&from[..]..) {
+                    let (key, value) = entry.map_err(io_error("read", &self.config.dir))?;
+                    if to.is_some_and(|to| *key >= *to) {
+                        break;
+                    }
+                    if self.cached_bytes.get() >= cached_bytes_max {
+                        return Ok(Some(key.to_vec()));
+                    }
+                    self.charge_cache((key.len() + value.len()) as u64 + ENTRY_OVERHEAD_BYTES);
+                    visited += 1;
+                    if visit(db, &key, &value)?.is_break() {
+                        break;
+                    }
+                }
+                Ok(None)
+            })?;
+            self.with_db("scan", |db| db.check_error().map_err(io_error("scan", &self.config.dir)))?;
+            let Some(next) = next else { return Ok(()) };
+            self.check_free_space(0)?;
+            self.reopen(self.with_db("read", |db| self.get_raw(db, &MAIN_ZERO))?.as_deref())?;
+            from = next;
         }
-        Ok(())
     }
 }
 
@@ -210,21 +233,18 @@ impl Backend for SledBackend {
         self.flush_sled()?;
         let is_full_scan = (from, to) == (REVISIONS_START, REVISIONS_END);
         let mut summary = (self.is_unverified && is_full_scan).then(ScanSummary::default);
-        self.with_db("scan", |db| {
-            self.scan_raw(db, from, Some(to), &mut |key, entry| {
-                if is_reserved(key) {
-                    return Ok(ControlFlow::Continue(()));
-                }
-                if let Some(summary) = &mut summary {
-                    summary.add(key, entry);
-                }
-                let flow = visit(key, &self.read_value(db, key, entry)?)?;
-                if flow.is_break() {
-                    summary = None;
-                }
-                Ok(flow)
-            })?;
-            db.check_error().map_err(io_error("scan", &self.config.dir))
+        self.scan_raw(from, Some(to), |db, key, entry| {
+            if is_reserved(key) {
+                return Ok(ControlFlow::Continue(()));
+            }
+            if let Some(summary) = &mut summary {
+                summary.add(key, entry);
+            }
+            let flow = visit(key, &self.read_value(db, key, entry)?)?;
+            if flow.is_break() {
+                summary = None;
+            }
+            Ok(flow)
         })?;
         if summary.is_some() {
             self.revision_summary.set(summary);

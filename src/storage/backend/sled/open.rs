@@ -89,6 +89,7 @@ impl SledBackend {
         };
         let mut backend = Self::new(config, last_flush.generation, key)?;
         backend.is_unverified = true;
+        backend.checksum = last_flush.checksum;
         if let Err(reason) = check(&backend)? {
             return Ok(Err(reason));
         }
@@ -285,7 +286,7 @@ impl SledBackend {
             config,
             generation,
             key,
-            db: Some(db),
+            db: Some(db).into(),
             checksum: ContentChecksum::default(),
             max_key: Vec::new(),
             blob_cache: BlobCache::default(),
@@ -294,7 +295,7 @@ impl SledBackend {
             poisoned: Cell::new(false),
             cached_bytes: Cell::new(0),
             last_leaf: Cell::new(0),
-            reopen_count: 0,
+            reopen_count: Cell::new(0),
             unflushed_bytes: Cell::new(0),
             is_unverified: false,
             revision_summary: Cell::new(None),

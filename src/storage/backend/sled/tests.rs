@@ -17,13 +17,7 @@ use crate::storage::backend::memory::MemoryBackend;
 use crate::storage::backend::{META_END, META_START, RESERVED, REVISIONS_END, REVISIONS_START, RevisionKey, meta_key};
 
 fn config(dir: &Path) -> SledConfig {
-    SledConfig {
-        cipher: None,
-        dir: dir.join("state"),
-        cache_bytes: 1 << 20,
-        open_timeout: Duration::from_secs(60),
-        bytes_per_second: None,
-    }
+    SledConfig { cipher: None, dir: dir.join("state"), cache_bytes: 1 << 20, open_timeout: Duration::from_secs(60) }
 }
 
 fn open(dir: &Path) -> SledBackend {
@@ -133,9 +127,9 @@ proptest! {
     }
 }
 
-/// A scrub must not load the entire index into memory.
+/// A start must not load the entire index into memory.
 #[test]
-fn rate_limited_verification_bounds_memory() {
+fn verification_and_scans_bound_memory() {
     let dir = tempfile::tempdir().unwrap();
     let (mut backend, mut writes) = (open(dir.path()), WriteBatch::default());
     for main in 1..=160 {
@@ -148,10 +142,16 @@ fn rate_limited_verification_bounds_memory() {
     backend.flush().unwrap();
     let checksum = backend.checksum;
     drop(backend);
-    for (bytes_per_second, caches_all) in [(None, true), (Some(u64::MAX), false)] {
-        let backend = SledBackend::open(SledConfig { bytes_per_second, ..config(dir.path()) }).unwrap();
-        assert_eq!((backend.checksum, backend.cached_bytes() > SCAN_CACHE_BYTES_MAX.get()), (checksum, caches_all));
-    }
+    let backend = open(dir.path());
+    assert_eq!(backend.checksum, checksum);
+    let mut revisions = Vec::new();
+    let mut visit = |key: &[u8], _: &[u8]| {
+        assert!(backend.cached_bytes() <= 2 * SCAN_CACHE_BYTES_MAX.get());
+        revisions.push(RevisionKey::decode(key).unwrap().main);
+        Ok(ControlFlow::Continue(()))
+    };
+    backend.scan(REVISIONS_START, REVISIONS_END, &mut visit).unwrap();
+    assert!(revisions.into_iter().eq(1..=160));
 }
 
 /// A reopen takes time proportional to the database size, so a fixed cache limit would make
@@ -162,14 +162,14 @@ fn reopen_count_does_not_grow_with_database_size() {
         let dir = tempfile::tempdir().unwrap();
         let (mut backend, mut writes) = (open(dir.path()), WriteBatch::default());
         for main in 1..=(scale * SMALL_ENTRIES_MAX.get()).cast_signed() {
-            writes.put(&RevisionKey { main, sub: 0, tombstone: false }.encode(), &[7; 140]);
+            writes.put(&RevisionKey { main, sub: 0, tombstone: false }.encode(), &[7; 100]);
         }
         backend.write(&writes).unwrap();
         let cached = backend.cached_bytes();
         assert_eq!(backend.reopen_if_over(cached / 2).unwrap(), scale == 1, "the cache limit also scales for writes");
         backend.flush().unwrap();
         drop(backend);
-        SledBackend::open(SledConfig { bytes_per_second: Some(u64::MAX), ..config(dir.path()) }).unwrap().reopen_count
+        open(dir.path()).reopen_count.get()
     });
     assert_eq!(reopen_counts, [2, 2]);
 }
@@ -189,7 +189,7 @@ fn scan_reads_no_leaves_past_its_end() {
     (1..=20 * FANOUT as i64).for_each(|main| writes.put(&key(main), b"record"));
     backend.write(&writes).unwrap();
     assert!(backend.reopen_if_over(0).unwrap());
-    let leaves_read = || backend.db.as_ref().unwrap().stats().cache.cache_misses;
+    let leaves_read = || backend.db.borrow().as_ref().unwrap().stats().cache.cache_misses;
     let before = leaves_read();
     assert_eq!(entries(&backend, &key(300), &key(310)).len(), 10);
     assert!((1..=2).contains(&(leaves_read() - before)), "{} leaves", leaves_read() - before);

@@ -7,7 +7,7 @@ use super::{Db, SledBackend};
 use crate::storage::backend::{Error, MAIN_ZERO};
 
 /// sled's memory overhead per entry: a leaf slot and two reference counts, with padding.
-const ENTRY_OVERHEAD_BYTES: u64 = 48;
+pub(super) const ENTRY_OVERHEAD_BYTES: u64 = 48;
 
 /// A batch translated into changes to sled entries, by key.
 pub(super) type Plan = BTreeMap<Vec<u8>, Change>;

@@ -6,7 +6,7 @@
 //! - Clients that arrive before an export starts share it.
 //! - At most `SPOOLED_EXPORTS_MAX` have a spill file.
 //! - While those are in use, each client gets a *paced* export, which is written as fast as the
-//!   client reads. Like etcd's, it pins a view of the store until then.
+//!   client reads. It pins the data files until then, but not the key index.
 //! - An export that might not fit on the disk never spills, and waits for its clients instead.
 //! - An export stops when its last client has gone.
 //! - A client that stops reading loses its export ([`Reclaimable`]).
@@ -242,6 +242,7 @@ impl SharedExport {
 
 /// Writes an export and publishes its progress to the readers.
 fn write_export(fill: FillFn, spool: spool::Writer, progress: watch::Sender<Result<Progress, String>>) {
+    let _chunks = memory_budget::ReaderBytes::new(memory_budget::SNAPSHOT_CHUNKS.bytes());
     let sink = Arc::new(Mutex::new(Sink { spool, hash: Context::new(&SHA256), progress }));
     let filled = fill(Box::new(SharedSink(sink.clone())));
     let Sink { spool, hash, progress } = &mut *sink.lock();

@@ -1,8 +1,8 @@
 //! Spool that passes a snapshot from its writer to its readers in fixed-size chunks.
 //!
 //! Chunks stay in memory while the readers keep up, and spill to a file otherwise. A fast client
-//! thus causes no disk I/O, and a slow client cannot stall the writer, which pins a view of the
-//! store. A spool without a file makes the writer wait for its reader instead.
+//! thus causes no disk I/O, and a slow client cannot stall the writer, which pins the data
+//! files. A spool without a file makes the writer wait for its reader instead.
 
 use std::io;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 
 use crate::base::clock::Clock;
+use crate::base::memory_budget;
 use crate::base::tunable::Tunable;
 use crate::storage::fs::{self, File};
 
@@ -94,8 +95,9 @@ pub struct SpilledChunk {
 
 /// Creates a spool, with an empty spill file or none. Returns the writer and the start position.
 pub fn create(file: Option<Arc<dyn File>>) -> (Writer, Position) {
-    let (recycle, free) = sync_channel(MEMORY_CHUNKS_MAX.get());
-    (0..MEMORY_CHUNKS_MAX.get()).for_each(|_| drop(recycle.try_send(Vec::new())));
+    let chunks = MEMORY_CHUNKS_MAX.get().min(memory_budget::SNAPSHOT_CHUNKS.bytes() / CHUNK_BYTES);
+    let (recycle, free) = sync_channel(chunks);
+    (0..chunks).for_each(|_| drop(recycle.try_send(Vec::new())));
     let (link, clock) = (Link::default(), Clock::system());
     let writer =
         Writer { file, file_bytes: 0, bytes: 0, current: Vec::new(), tail: link.clone(), free, recycle, clock };

@@ -1,0 +1,130 @@
+//! The content of a snapshot download or a base backup, which may take minutes to write.
+//!
+//! It does not keep the key index. One scan marks the retained versions in a bitmap for each data
+//! file, and the files' entry blocks then supply them in revision order.
+
+use std::io;
+use std::sync::Arc;
+
+use super::Store;
+use super::scan::Scan;
+use crate::base::memory_budget::ReaderBytes;
+use crate::proto::{Record, Version};
+use crate::state::View;
+use crate::state::mvcc::hash::retained_filter;
+use crate::state::mvcc::records::Records;
+use crate::state::mvcc::revision_iter::Entries;
+use crate::storage::data_file::DataFile;
+
+/// All retained versions of one state, including tombstones. Iterating blocks, and yields an error
+/// if a file is unreadable.
+pub trait Exportable {
+    /// Iterates over the versions in revision order.
+    fn versions(&self) -> impl Iterator<Item = io::Result<Version>>;
+
+    /// Visits the versions and their records in revision order.
+    ///
+    /// # Errors
+    /// Fails if a read or `visit` fails.
+    fn for_each_record(&self, visit: impl FnMut(Version, Record) -> io::Result<()>) -> io::Result<()>;
+}
+
+/// For a store that does not change meanwhile.
+impl Exportable for View {
+    fn versions(&self) -> impl Iterator<Item = io::Result<Version>> {
+        Self::versions(self).map(Ok)
+    }
+
+    fn for_each_record(&self, mut visit: impl FnMut(Version, Record) -> io::Result<()>) -> io::Result<()> {
+        self.read_records().try_for_each(|item| item.and_then(|(version, record)| visit(version, record)))
+    }
+}
+
+/// An export whose state is fixed, but whose versions are not selected yet.
+pub struct PendingExport {
+    scan: Scan,
+    records: Records,
+    revision: i64,
+    compact_revision: i64,
+}
+
+/// The versions of one state, independent of the store.
+pub struct Export {
+    records: Records,
+    /// For each file, one bit per record that is set unless the state has it.
+    omitted: Vec<Vec<u8>>,
+    /// The versions after the last file, in revision order.
+    unflushed: Vec<Version>,
+    _reader_bytes: ReaderBytes,
+}
+
+impl Store {
+    /// Fixes the current state for an export. This is quick, so the caller can hold up the writer.
+    pub fn begin_export(&self) -> PendingExport {
+        let scan = self.begin_scan();
+        let View { records, revision, compact_revision, .. } = self.view();
+        PendingExport { scan, records, revision, compact_revision }
+    }
+}
+
+impl PendingExport {
+    /// Scans the index of `store`. Returns `None` if its state has been replaced. Blocks.
+    pub fn select(self, store: &Store) -> Option<Export> {
+        let files = self.records.files();
+        let mut omitted: Vec<_> = files.iter().map(|file| vec![u8::MAX; file.record_count().div_ceil(8)]).collect();
+        let last_revisions: Vec<_> = files.iter().map(|file| file.last_revision()).collect();
+        let mut unflushed = Vec::new();
+        store.for_each(|entry| {
+            let is_retained = retained_filter(entry, self.compact_revision, self.revision);
+            for version in entry.versions().filter(|version| is_retained(*version)) {
+                let pos = last_revisions.partition_point(|last| *last < version.revision());
+                match files.get(pos).map(|file| file.ordinal(version.revision())) {
+                    Some(Some(ordinal)) => omitted[pos][ordinal / 8] &= !(1 << (ordinal % 8)),
+                    Some(None) => assert!(!self.scan.is_valid(store), "a flushed version is in its file"),
+                    None => unflushed.push(version),
+                }
+            }
+        });
+        unflushed.sort_unstable_by_key(Version::revision);
+        self.scan.is_valid(store).then(|| Export::new(self.records, omitted, unflushed))
+    }
+}
+
+impl Export {
+    /// Selects the records of `files` that are not in their bitmaps of dead records. They may include
+    /// versions that a compaction has yet to drop.
+    pub fn of_files(files: &[Arc<DataFile>], dead: Vec<Vec<u8>>) -> Self {
+        let mut records = Records::default();
+        records.set_files(files);
+        Self::new(records, dead, Vec::new())
+    }
+
+    fn new(records: Records, omitted: Vec<Vec<u8>>, unflushed: Vec<Version>) -> Self {
+        let bitmap_bytes: usize = omitted.iter().map(Vec::len).sum();
+        let bytes = records.heap_bytes() as usize + bitmap_bytes + size_of_val(&*unflushed);
+        Self { records, omitted, unflushed, _reader_bytes: ReaderBytes::new(bytes) }
+    }
+}
+
+impl Exportable for Export {
+    fn versions(&self) -> impl Iterator<Item = io::Result<Version>> {
+        let files = self.records.files().iter().zip(&self.omitted);
+        let blocks = files.flat_map(|(file, omitted)| {
+            file.entry_blocks().map(move |(number, ..)| file.read_versions(number, omitted))
+        });
+        let flushed = blocks.flat_map(|block| match block {
+            Ok(versions) => versions.into_iter().map(Ok).collect(),
+            Err(error) => vec![Err(error)],
+        });
+        flushed.chain(self.unflushed.iter().copied().map(Ok))
+    }
+
+    fn for_each_record(&self, mut visit: impl FnMut(Version, Record) -> io::Result<()>) -> io::Result<()> {
+        let mut result = Ok(());
+        let versions = self.versions().map_while(|version| version.map_err(|error| result = Err(error)).ok());
+        self.records
+            .read_all(versions)
+            .try_for_each(|item| item.and_then(|(version, record)| visit(version, record)))?;
+        result
+    }
+}
