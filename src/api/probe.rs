@@ -220,7 +220,7 @@ impl Probe for NodeProbe {
         Box::pin(async {
             self.node.wait_for_index().await.map_err(|error| error.to_string())?;
             let view = self.node.store().view();
-            let request = pb::RangeRequest { key: "\0".into(), limit: 1, ..pb::RangeRequest::default() };
+            let request = pb::RangeRequest { key: "\0".into(), keys_only: true, ..pb::RangeRequest::default() };
             view.range(&request).map(drop).map_err(|error| format!("etcdserver: mvcc: {error}"))
         })
     }

@@ -29,9 +29,12 @@ pub const RESERVE: MemoryBudget = MemoryBudget::new(8, 0, u64::MAX);
 pub const HISTORY: MemoryBudget = MemoryBudget::new(8, 0, 64 * MIB);
 /// The minimum unflushed history at which applying Raft log entries stalls too.
 pub const APPLY_STALL_HISTORY: MemoryBudget = MemoryBudget::new(4, 16 * MIB, 64 * MIB);
-/// Responses that clients have not read yet. Large or slowly arriving requests get twice this
-/// budget.
-pub const UNREAD_RESPONSES: MemoryBudget = MemoryBudget::new(8, 0, u64::MAX);
+/// Encoded frames that clients have not read yet.
+pub const UNREAD_RESPONSES: MemoryBudget = MemoryBudget::new(16, 0, 256 * MIB);
+/// Large or slowly arriving requests, once for the partial and once for the complete ones.
+pub const REQUESTS: MemoryBudget = MemoryBudget::new(16, 0, u64::MAX);
+/// The sorted keys and large records that responses keep between two frames.
+pub const RESPONSE_CACHE: MemoryBudget = MemoryBudget::new(32, 4 * MIB, 256 * MIB);
 /// Commands waiting to be applied, including those not yet proposed.
 pub const PENDING_COMMANDS: MemoryBudget = MemoryBudget::new(8, 8 * MIB, 256 * MIB);
 /// Entries queued for the WAL thread. A full queue blocks the Raft thread, so this exceeds
@@ -151,10 +154,12 @@ mod tests {
     use super::*;
 
     /// Each budget with its row label in the manual.
-    const DOCUMENTED: [(&str, MemoryBudget); 16] = [
+    const DOCUMENTED: [(&str, MemoryBudget); 18] = [
         ("Reserve (writes are rejected below it)", RESERVE),
         ("Unflushed history", HISTORY),
         ("Unread responses", UNREAD_RESPONSES),
+        ("Sort results and large values of unread responses", RESPONSE_CACHE),
+        ("Partial requests, and again large complete ones", REQUESTS),
         ("Pending writes", PENDING_COMMANDS),
         ("WAL write queue", WAL_QUEUE),
         ("WAL tail cache", WAL_TAIL),

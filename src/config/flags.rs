@@ -862,8 +862,9 @@ const EXTENSIONS: &[Flag] = &[
         "unread-answer-bytes",
         "0",
         Kind::Usize(|b| &mut b.config.unread_answer_bytes),
-        "Total bytes of responses that clients may leave unread before large reads have to wait. The same limit \
-         applies to partly received requests. 0 means an eighth of the memory limit.",
+        "Total bytes of responses that clients may leave unread before responses use small frames. The same limit \
+         applies to partly received requests. 0 means a sixteenth of the memory limit, and at most 256 MiB for \
+         responses.",
     ),
     Flag::extension(
         "encryption-key-file",

@@ -267,7 +267,7 @@ pub struct Config {
     /// sixteenth of the limit, but at most 32 MiB. Kelson extension.
     pub hot_bytes: u64,
     /// Total memory for responses that clients have not read, and likewise for partly received
-    /// requests; 0 means one eighth of the memory limit. Kelson extension.
+    /// requests; 0 derives both from the memory limit. Kelson extension.
     pub unread_answer_bytes: usize,
     /// Free disk space below which writes are rejected. Kelson extension.
     pub disk_reserve: DiskReserve,

@@ -36,7 +36,10 @@ pub fn register(
             ("watchers", hub.watchers() as u64 * WATCHER_BYTES + hub.change_index_bytes() as u64),
             ("connections", clients.in_use() as u64 * CONNECTION_BYTES),
             ("requests", request_budget.bytes() as u64),
-            ("answers", request_budget.response_budget().bytes() as u64),
+            (
+                "answers",
+                (request_budget.response_budget().bytes() + request_budget.response_budget().cache().bytes()) as u64,
+            ),
         ];
         parts.map(|(name, bytes)| MemoryPart { name, bytes }).to_vec()
     });

@@ -101,7 +101,7 @@ pub fn usage_by_prefix(view: &View, prefix: &[u8], depth: usize) -> Vec<PrefixUs
         range.key = vec![0].into();
     }
     // A view is immutable, so compaction cannot make a page fail.
-    while let Ok(page) = view.page(&range, PAGE_KEYS_MAX, PAGE_BYTES_MAX, None) {
+    while let Ok(page) = view.page(&range, PAGE_KEYS_MAX, PAGE_BYTES_MAX) {
         for record in &page.records {
             let group = group_prefix(record.key(), prefix.len(), depth);
             // Keys are sorted, so the keys of a group are usually adjacent.

@@ -6,6 +6,7 @@
 
 mod codec;
 mod record_buf;
+mod record_fields;
 mod record_loader;
 mod record_ref;
 #[cfg_attr(not(feature = "full"), path = "redact/absent.rs")]
@@ -27,7 +28,8 @@ use record_buf::RecordBuf;
 
 pub use codec::Codec;
 pub use record_buf::RecordSource;
-pub use record_loader::{HasRecords, Loader, load_records, load_response, unreadable_status};
+pub use record_fields::{HasRecords, RecordField};
+pub use record_loader::{Loader, load_records, unreadable_status};
 pub use record_ref::RecordRef;
 pub use version::{Revision, Version, take_varint};
 

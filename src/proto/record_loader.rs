@@ -9,8 +9,7 @@ use std::task::{Context, Poll, ready};
 use tokio::sync::oneshot;
 use tonic::Status;
 
-use super::etcdserverpb::response_op::Response as Op;
-use super::{Record, RecordRef, etcdserverpb as pb};
+use super::{Record, RecordRef};
 use crate::base::file_reads::{self, ReadKind};
 
 /// The record bytes that one poll loads from the caches, which takes up to a millisecond.
@@ -93,52 +92,4 @@ pub async fn load_records(mut records: Vec<RecordRef>) -> Result<Vec<Record>, St
 /// Returns the status for a request that needed an unreadable record. Clients retry it elsewhere.
 pub fn unreadable_status() -> Status {
     Status::unavailable("etcdserver: server stopped")
-}
-
-/// A response that may hold stored records.
-pub trait HasRecords {
-    /// Visits the records in the message.
-    fn for_each_record<'a>(&'a mut self, _visit: &mut dyn FnMut(&'a mut Record)) {}
-}
-
-impl HasRecords for pb::PutResponse {
-    fn for_each_record<'a>(&'a mut self, visit: &mut dyn FnMut(&'a mut Record)) {
-        self.prev_kv.iter_mut().for_each(visit);
-    }
-}
-
-impl HasRecords for pb::RangeResponse {
-    fn for_each_record<'a>(&'a mut self, visit: &mut dyn FnMut(&'a mut Record)) {
-        self.kvs.iter_mut().for_each(visit);
-    }
-}
-
-impl HasRecords for pb::DeleteRangeResponse {
-    fn for_each_record<'a>(&'a mut self, visit: &mut dyn FnMut(&'a mut Record)) {
-        self.prev_kvs.iter_mut().for_each(visit);
-    }
-}
-
-impl HasRecords for pb::TxnResponse {
-    fn for_each_record<'a>(&'a mut self, visit: &mut dyn FnMut(&'a mut Record)) {
-        for op in self.responses.iter_mut().filter_map(|op| op.response.as_mut()) {
-            match op {
-                Op::ResponseRange(range) => range.for_each_record(visit),
-                Op::ResponsePut(put) => put.for_each_record(visit),
-                Op::ResponseDeleteRange(deleted) => deleted.for_each_record(visit),
-                Op::ResponseTxn(nested) => nested.for_each_record(visit),
-            }
-        }
-    }
-}
-
-/// Loads all records of `response`, for a caller that encodes it at once.
-///
-/// # Errors
-/// Fails if a data file is unreadable.
-pub async fn load_response<R: HasRecords>(mut response: R) -> Result<R, Status> {
-    let mut records = Vec::new();
-    response.for_each_record(&mut |record| records.push(record));
-    Loader::load(records).await?;
-    Ok(response)
 }

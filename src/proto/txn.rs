@@ -261,13 +261,6 @@ impl Message for ResponseOp {
     }
 }
 
-/// Returns the encoded lengths of the transactions nested in `response`, in encoding order.
-pub fn nested_lengths(response: &pb::TxnResponse) -> vec::IntoIter<usize> {
-    let mut lengths = Vec::new();
-    measure::<ResponseOp>(response, &mut lengths);
-    lengths.into_iter()
-}
-
 /// Returns the encoded size of a `len`-byte message field, including its tag and length prefix.
 pub fn len_with_header(len: usize) -> usize {
     // All field numbers here fit in a one-byte tag.
@@ -450,7 +443,7 @@ mod tests {
             pb::TxnResponse { header, succeeded: false, responses }
         });
         let bytes = response.encode_to_vec();
-        assert_eq!((bytes.len(), nested_lengths(&response).len()), (response.encoded_len(), DEPTH_MAX as usize));
+        assert_eq!(bytes.len(), response.encoded_len());
         assert_eq!(pb::TxnResponse::decode(&*bytes), Ok(response));
     }
 }

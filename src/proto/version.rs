@@ -103,6 +103,12 @@ impl Version {
         Record::put(Put { key, value: &[], create_revision, mod_revision, version, lease })
     }
 
+    /// Returns the size of [`Version::without_value`] for a key of `key_len` bytes, which is not 0.
+    pub fn size_without_value(&self, key_len: usize) -> usize {
+        let numbers = [self.create_revision, self.main, self.number, self.lease];
+        super::txn::len_with_header(key_len) + numbers.into_iter().map(int_len).sum::<usize>()
+    }
+
     /// Appends the encoding to `out`.
     pub fn encode(&self, out: &mut impl bytes::BufMut) {
         encode_varint(self.main as u64, out);

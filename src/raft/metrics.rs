@@ -76,12 +76,13 @@ impl Meter {
     }
 
     /// Counts and logs a range request that took longer than `--warning-apply-duration`.
-    pub fn record_range(&self, took: Duration, request: &pb::RangeRequest, response: Option<&pb::RangeResponse>) {
+    /// `size` returns the keys and the bytes of its response.
+    pub fn record_range(&self, took: Duration, request: &pb::RangeRequest, size: impl FnOnce() -> (usize, usize)) {
         if took <= self.slow_apply {
             return;
         }
         self.metrics.server.slow_apply.inc();
-        let (keys, bytes) = response.map_or((0, 0), |response| (response.kvs.len(), response.encoded_len()));
+        let (keys, bytes) = size();
         tracing::warn!(
             ?took,
             "expected-duration" = ?self.slow_apply,

@@ -8,7 +8,7 @@ use super::command::{ApplyResult, Command, Effects, LeaseChange, Response};
 use super::error::Error;
 use super::lease;
 use super::mvcc::key_index::{KeyRange, NEWEST};
-use super::mvcc::response::{DeferredTxn, ResponseMode};
+use super::mvcc::response::{Deferred, Reads, ResponseMode};
 use super::mvcc::txn;
 use super::mvcc::write_txn::{WriteOutcome, WriteTxn};
 use super::store::{Store, StoreData};
@@ -51,23 +51,18 @@ impl Store {
         if let Err(error) = self.check_replica_mode(caller, command) {
             return self.write_metadata(|_| Err(error));
         }
-        match command {
+        let mut reads = Reads::new(mode);
+        let (mut applied, effects) = match command {
             Command::Put(request) => self.write_keys(AlarmCheck { no_space: true }, cost, |write_txn| {
                 write_txn.check_put(request)?;
-                Ok(Response::Put(write_txn.put(request)))
+                Ok(Response::Put(reads.put(write_txn, request)))
             }),
             Command::DeleteRange(request) => self.write_keys(AlarmCheck { no_space: false }, cost, |write_txn| {
-                write_txn.set_response_mode(mode);
-                Ok(Response::DeleteRange(write_txn.delete_range(request)))
+                Ok(Response::DeleteRange(reads.delete_range(write_txn, request)))
             }),
             Command::Txn(request) => {
                 self.write_keys(AlarmCheck { no_space: txn::has_put(request) }, cost, |write_txn| {
-                    write_txn.set_response_mode(mode);
-                    let response = txn::execute(write_txn, request)?;
-                    Ok(match write_txn.take_deferred() {
-                        Some(deferred) if deferred.is_empty() => Response::Txn(response),
-                        deferred => Response::DeferredTxn(DeferredTxn::new(response, deferred)),
-                    })
+                    txn::execute(write_txn, &mut reads, request).map(Response::Txn)
                 })
             }
             Command::Compact(request) => self.compact(request),
@@ -87,7 +82,15 @@ impl Store {
             Command::Auth(change) => self.change_auth(change),
             Command::Login(login) => self.log_in(login),
             Command::WithCaller(_) => unreachable!("caller wrappers are never nested"),
+        };
+        if let Some(revision) = reads.oldest_revision() {
+            let view = self.data.read().view();
+            applied.response = applied.response.and_then(|response| match mode {
+                ResponseMode::Full => Ok(view.find(&reads, None, usize::MAX)?.fill(response).message),
+                _ => Ok(Response::Deferred(Box::new(Deferred { response, reads, hold: self.hold(&view, revision) }))),
+            });
         }
+        (applied, effects)
     }
 
     /// Returns the error for a command that its caller may not run. etcd checks alarms before key
@@ -159,7 +162,7 @@ impl Store {
         cost: u64,
         run: impl FnOnce(&mut WriteTxn<'_>) -> Result<Response, Error>,
     ) -> (ApplyResult, Effects) {
-        let (mut response, outcome, revision) = if cost <= IN_PLACE_COST_MAX {
+        let (response, outcome, revision) = if cost <= IN_PLACE_COST_MAX {
             let mut data = self.data.write();
             if let Err(error) = data.check_alarms(alarm_check) {
                 return (ApplyResult { revision: data.revision, response: Err(error) }, Effects::default());
@@ -193,9 +196,6 @@ impl Store {
             drop(index);
             (response, outcome, revision)
         };
-        if let Ok(Response::DeferredTxn(deferred)) = &mut response {
-            deferred.records = self.data.read().records.clone();
-        }
         let WriteOutcome { batch: events, moves, operations, .. } = outcome;
         for moves in moves.chunks(LEASE_MOVES_PER_LOCK) {
             self.leases.write().apply_moves(moves);

@@ -21,7 +21,7 @@ use prost::Message;
 use super::auth::{Caller, Change, Login};
 use super::error::Error;
 use super::event::SharedBatch;
-use super::mvcc::response::DeferredTxn;
+use super::mvcc::response::Deferred;
 use super::mvcc::write_txn::OpCounts;
 use crate::proto::etcdserverpb as pb;
 
@@ -298,8 +298,8 @@ pub enum Response {
     DeleteRange(pb::DeleteRangeResponse),
     /// Response to [`Command::Txn`].
     Txn(pb::TxnResponse),
-    /// Response to a [`Command::Txn`] whose large ranges have yet to be read.
-    DeferredTxn(DeferredTxn),
+    /// Response to a put, a delete or a transaction whose records have yet to be read.
+    Deferred(Box<Deferred>),
     /// Response to [`Command::Compact`].
     Compact,
     /// Response to [`Command::LeaseGrant`].

@@ -35,7 +35,7 @@ pub enum Error {
     /// The replicator's command is meant for another revision.
     #[error("the replicated write is out of order")]
     OutOfOrder,
-    /// A transaction's ranges return more keys in total than a member buffers for one response.
+    /// A transaction's ranges return more than one gRPC message can hold.
     #[error("the ranges in this transaction return too many keys in total; request fewer keys")]
     ResponseTooLarge,
     /// An authentication or permission error.

@@ -531,3 +531,36 @@ async fn rate_limit_rejects_calls_until_next_second() {
 fn refused(status: &tonic::Status) -> (Code, String) {
     (status.code(), status.message().to_owned())
 }
+
+#[tokio::test]
+async fn unread_lists_delay_no_other_list_and_stay_complete() {
+    const KEYS: usize = 12_800;
+    let member = Member::start_with(Config { unread_answer_bytes: 1, ..Config::for_test() }).await;
+    let mut kv = member.kv();
+    for txn in 0..KEYS / 128 {
+        let puts = (0..128).map(|put| crate::common::put_op(&format!("k{txn:03}{put:03}"), "value"));
+        kv.txn(crate::common::then(puts.collect())).await.unwrap();
+    }
+    let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+    let (mut sender, connection) = connect(&member).await;
+    tokio::spawn(connection);
+    let request = http::Request::post("http://member/etcdserverpb.KV/Range").header("content-type", "application/grpc");
+    let (response, mut stream) = sender.send_request(request.body(()).unwrap(), false).unwrap();
+    stream.send_data(framed(0, &all.encode_to_vec()), true).unwrap();
+    let mut unread = response.await.unwrap().into_body();
+
+    let expected = kv.range(all).await.unwrap().into_inner();
+    assert_eq!(expected.kvs.len(), KEYS);
+    let delete = pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: true };
+    let deleted = kv.delete_range(delete).await.unwrap().into_inner();
+    assert!(deleted.prev_kvs == expected.kvs);
+    kv.compact(pb::CompactionRequest { revision: deleted.header.unwrap().revision, physical: true }).await.unwrap();
+
+    let mut received = Vec::new();
+    while let Some(data) = unread.data().await {
+        let data = data.unwrap();
+        unread.flow_control().release_capacity(data.len()).unwrap();
+        received.extend_from_slice(&data);
+    }
+    assert!(received == framed(0, &expected.encode_to_vec()));
+}

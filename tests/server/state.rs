@@ -114,7 +114,7 @@ fn page(store: &Store, ended: &AtomicBool) -> u64 {
         while let Some(from) = next {
             let range_end = Bytes::from_static(b"account0");
             let request = pb::RangeRequest { key: from, range_end, revision: at, ..Default::default() };
-            match store.view().page(&request, 7, usize::MAX, None) {
+            match store.view().page(&request, 7, usize::MAX) {
                 Ok(page) => {
                     records.extend(page.records);
                     next = page.next;

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use prost::DecodeError;
-use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
+use prost_reflect::{DynamicMessage, FieldDescriptor, MessageDescriptor, SerializeOptions};
 use tonic::Status;
 
 use super::nested_txn::{self, skip_next_field};
@@ -127,6 +127,23 @@ impl ObjectWriter {
         }
         self.last = Some((last, is_list));
         Ok(())
+    }
+
+    /// Returns the message's field with this number.
+    pub fn field(&self, number: u32) -> Option<FieldDescriptor> {
+        self.output.get_field(number)
+    }
+
+    /// Appends what precedes the next value of `field`. The caller appends the value.
+    pub fn begin_field(&mut self, field: &FieldDescriptor, json: &mut Vec<u8>) {
+        let separator = match self.last.replace((field.number(), field.is_list())) {
+            Some((previous, true)) if previous == field.number() => return json.push(b','),
+            Some((_, true)) => "],",
+            Some((_, false)) => ",",
+            None => "{",
+        };
+        json.extend_from_slice(format!("{separator}\"{}\":", field.name()).as_bytes());
+        json.extend(field.is_list().then_some(b'['));
     }
 
     /// Closes any open list and the object.

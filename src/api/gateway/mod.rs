@@ -4,6 +4,7 @@
 //! checks, metrics and limits apply. The response is translated back as it streams. The gateway
 //! opens no port of its own, and knows the API only through the table in `paths`.
 
+mod conversion;
 pub(super) mod errors;
 mod json;
 mod json_split;
@@ -146,7 +147,8 @@ impl Gateway {
                 }
             }
         };
-        response::from_grpc(self.services.call(grpc_request(method, parts).map(|()| body)).await, method).await
+        let response = self.services.call(grpc_request(method, parts).map(|()| body)).await;
+        response::from_grpc(response, method, self.budget.response_budget()).await
     }
 }
 

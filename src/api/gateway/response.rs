@@ -1,29 +1,26 @@
 //! Translates gRPC responses for the gateway: one JSON object for a unary call, one line per
 //! message for a stream, and errors in the format of etcd's gateway.
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use futures_util::{Stream, StreamExt, stream};
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use http_body::Frame;
-use http_body_util::{BodyExt, Full, StreamBody};
+use http_body_util::{Full, StreamBody};
 use prost_reflect::MessageDescriptor;
 use serde::Serialize;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use super::json::{Method, ObjectWriter, complete_fields_len};
+use super::conversion::{Conversion, MessageReader, PART_BYTES};
+use super::json::Method;
+use crate::api::grpc::limits::response_budget::ResponseBudget;
 
-/// Protobuf bytes converted per step, so that other tasks can run in between.
-const PART_BYTES: usize = 8 << 10;
-/// Maximum size of a top-level field. A field is decoded in one step and takes many times its size
-/// in memory. Only a range result inside a transaction can be larger.
-const FIELD_BYTES_MAX: usize = 16 << 20;
-/// A longer line of a stream is sent in parts. Some clients expect each HTTP chunk to be a whole line,
-/// so this exceeds an event with two values of the default maximum size.
-const LINE_PART_BYTES: usize = 5 << 20;
-/// Size of the gRPC message prefix: a compression flag, never set for the gateway's calls, and the
-/// length.
-const PREFIX_BYTES: usize = 5;
+/// Some clients expect each HTTP chunk of a stream to be a whole line. A message up to this size is
+/// sent so if the response budget has room. It exceeds an event with two values of the default maximum.
+const WHOLE_LINE_BYTES_MAX: usize = 3200 << 10;
+/// A message up to this size is always sent as a whole line.
+const WHOLE_LINE_BYTES_MIN: usize = 64 << 10;
 /// grpc-gateway forwards the call's response metadata, which consists of this one header.
 const GRPC_CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
 
@@ -31,25 +28,32 @@ const GRPC_CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-con
 ///
 /// # Errors
 /// Returns the status of a failed unary call.
-pub async fn from_grpc(grpc_response: Response<Body>, method: &Method) -> Result<Response<Body>, Status> {
+pub async fn from_grpc(
+    grpc_response: Response<Body>,
+    method: &Method,
+    budget: &ResponseBudget,
+) -> Result<Response<Body>, Status> {
     let (grpc_parts, body) = grpc_response.into_parts();
     if let Some(status) = Status::from_header_map(&grpc_parts.headers).filter(|status| status.code() != Code::Ok) {
         return if method.server_streams { Ok(stream_error_response(&status)) } else { Err(status) };
     }
-    let messages = MessageReader { body, bytes: BytesMut::new() };
+    let mut messages = MessageReader::new(body);
+    let output = method.output.clone();
     let mut response = if method.server_streams {
         // As in etcd, the headers are not sent until the first message arrives.
-        match next_part(Position::BetweenLines(messages), method.output.clone()).await {
-            Ok(Some((first, position))) => streaming_response(Some(Ok(first)), lines(position, method.output.clone())),
+        match next_part(Position::BetweenLines(messages), output.clone(), budget).await {
+            Ok(Some((first, position))) => streaming_response(Some(Ok(first)), lines(position, output, budget.clone())),
             Ok(None) => streaming_response(None, stream::empty()),
             Err(status) => return Ok(stream_error_response(&status)),
         }
     } else {
-        let mut parts = Box::pin(unary_parts(messages, method.output.clone()));
-        let first = parts.next().await.unwrap_or_else(|| Ok(Bytes::new()))?;
-        match parts.next().await {
-            None => json_response(StatusCode::OK, Body::new(Full::new(first))),
-            second => streaming_response(Some(Ok(first)), stream::iter(second).chain(parts)),
+        let len = messages.next_len().await?.ok_or_else(|| Status::internal("missing response message"))?;
+        match unary_part(Conversion::new(messages, output, len)).await? {
+            (whole, None) => json_response(StatusCode::OK, Body::new(Full::new(whole))),
+            (first, rest) => {
+                let next = |rest: Option<_>| async { OptionFuture::from(rest.map(unary_part)).await.transpose() };
+                streaming_response(Some(Ok(first)), stream::try_unfold(rest, next))
+            }
         }
     };
     response.headers_mut().insert(GRPC_CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
@@ -117,109 +121,15 @@ fn streaming_response(
     json_response(StatusCode::OK, Body::new(StreamBody::new(frames)))
 }
 
-/// Reads the messages of a gRPC body on demand.
-struct MessageReader {
-    body: Body,
-    bytes: BytesMut,
-}
-
-impl MessageReader {
-    /// Returns the length of the next message, or `None` if the call finished successfully.
-    async fn next_len(&mut self) -> Result<Option<usize>, Status> {
-        while self.bytes.len() < PREFIX_BYTES {
-            if !self.read().await? {
-                return Ok(None);
-            }
-        }
-        let prefix = self.bytes.split_to(PREFIX_BYTES);
-        let len = prefix[1..].iter().fold(0, |len, &byte| len << 8 | usize::from(byte));
-        Ok(Some(len))
-    }
-
-    /// Returns the next run of complete fields of a message that has `remaining` unread bytes.
-    async fn next_fields(&mut self, remaining: usize) -> Result<Bytes, Status> {
-        loop {
-            let available = self.bytes.len().min(remaining);
-            let complete_len = complete_fields_len(&self.bytes[..available], PART_BYTES);
-            // A short part cannot grow if the next field is complete and did not fit into it.
-            let is_full = |complete_len| {
-                complete_len >= PART_BYTES / 2
-                    || complete_fields_len(&self.bytes[complete_len..available], PART_BYTES).is_some()
-            };
-            if let Some(complete_len) =
-                complete_len.filter(|&complete_len| available == remaining || is_full(complete_len))
-            {
-                return Ok(self.bytes.split_to(complete_len).freeze());
-            }
-            if available > FIELD_BYTES_MAX {
-                let text = "etcdserver: the response to one operation is too large for JSON; request fewer keys";
-                return Err(Status::resource_exhausted(text));
-            }
-            if available == remaining || !self.read().await? {
-                return Err(Status::internal("malformed response message"));
-            }
+/// Returns the next JSON fragment of a unary response, and the conversion unless it is finished.
+async fn unary_part(mut conversion: Conversion) -> Result<(Bytes, Option<Conversion>), Status> {
+    let mut json = Vec::new();
+    while conversion.write(&mut json).await? {
+        if json.len() >= PART_BYTES {
+            return Ok((json.into(), Some(conversion)));
         }
     }
-
-    /// Buffers the next frame. Returns false at the end of the body.
-    async fn read(&mut self) -> Result<bool, Status> {
-        let Some(frame) = self.body.frame().await else { return Ok(false) };
-        match frame?.into_data() {
-            Ok(data) => {
-                self.bytes.extend_from_slice(&data);
-                Ok(true)
-            }
-            Err(frame) => match frame.trailers_ref().and_then(Status::from_header_map) {
-                Some(status) if status.code() != Code::Ok => Err(status),
-                Some(_) | None => Ok(false),
-            },
-        }
-    }
-}
-
-/// The conversion of one message to JSON.
-struct Conversion {
-    messages: MessageReader,
-    writer: ObjectWriter,
-    remaining: usize,
-}
-
-impl Conversion {
-    /// Converts the next part. Returns true if more remains.
-    async fn write(&mut self, json: &mut Vec<u8>) -> Result<bool, Status> {
-        if self.remaining > 0 {
-            let fields = self.messages.next_fields(self.remaining).await?;
-            self.remaining -= fields.len();
-            self.writer.write(fields, json).map_err(|error| Status::internal(error.to_string()))?;
-        }
-        Ok(self.remaining > 0)
-    }
-}
-
-/// Streams the single message of a unary response as JSON fragments.
-fn unary_parts(messages: MessageReader, output: MessageDescriptor) -> impl Stream<Item = Result<Bytes, Status>> + Send {
-    enum State {
-        Start(MessageReader, MessageDescriptor),
-        Converting(Conversion),
-    }
-    stream::try_unfold(Some(State::Start(messages, output)), |state| async {
-        let mut conversion = match state {
-            None => return Ok(None),
-            Some(State::Converting(conversion)) => conversion,
-            Some(State::Start(mut messages, output)) => {
-                let remaining =
-                    messages.next_len().await?.ok_or_else(|| Status::internal("missing response message"))?;
-                Conversion { messages, writer: ObjectWriter::new(output), remaining }
-            }
-        };
-        let mut json = Vec::new();
-        let has_more = conversion.write(&mut json).await?;
-        if has_more {
-            return Ok(Some((json.into(), Some(State::Converting(conversion)))));
-        }
-        conversion.writer.finish(&mut json);
-        Ok(Some((json.into(), None)))
-    })
+    Ok((json.into(), None))
 }
 
 /// The progress of a streaming call.
@@ -230,12 +140,17 @@ enum Position {
 
 /// Streams one line per message, and a final line if the call fails. A failure within a line aborts
 /// the response instead.
-fn lines(position: Position, output: MessageDescriptor) -> impl Stream<Item = Result<Bytes, Status>> + Send {
+fn lines(
+    position: Position,
+    output: MessageDescriptor,
+    budget: ResponseBudget,
+) -> impl Stream<Item = Result<Bytes, Status>> + Send {
     stream::unfold(Some(position), move |position| {
         let output = output.clone();
+        let budget = budget.clone();
         async move {
             let is_within_line = matches!(position, Some(Position::WithinLine(_)));
-            match next_part(position?, output).await {
+            match next_part(position?, output, &budget).await {
                 Ok(Some((part, position))) => Some((Ok(part), Some(position))),
                 Ok(None) => None,
                 Err(status) if is_within_line => Some((Err(status), None)),
@@ -245,28 +160,41 @@ fn lines(position: Position, output: MessageDescriptor) -> impl Stream<Item = Re
     })
 }
 
-/// Returns the next line, or its next [`LINE_PART_BYTES`].
-async fn next_part(position: Position, output: MessageDescriptor) -> Result<Option<(Bytes, Position)>, Status> {
-    let (mut json, mut conversion) = match position {
-        Position::WithinLine(conversion) => (Vec::new(), conversion),
+/// Returns the next line, or the next part of a long one.
+async fn next_part(
+    position: Position,
+    output: MessageDescriptor,
+    budget: &ResponseBudget,
+) -> Result<Option<(Bytes, Position)>, Status> {
+    let mut json = Vec::new();
+    // The charge of a whole line that is being built.
+    let mut whole_line = None;
+    let mut conversion = match position {
+        Position::WithinLine(conversion) => conversion,
         Position::BetweenLines(mut messages) => {
-            let Some(remaining) = messages.next_len().await? else { return Ok(None) };
-            (br#"{"result":"#.to_vec(), Conversion { messages, writer: ObjectWriter::new(output), remaining })
+            let Some(len) = messages.next_len().await? else { return Ok(None) };
+            if len <= WHOLE_LINE_BYTES_MIN || len <= WHOLE_LINE_BYTES_MAX && budget.has_room_for(len) {
+                whole_line = Some(budget.charge(len));
+            }
+            json.extend_from_slice(br#"{"result":"#);
+            Conversion::new(messages, output, len)
         }
     };
     while conversion.write(&mut json).await? {
-        if json.len() >= LINE_PART_BYTES {
+        if whole_line.is_none() && json.len() >= PART_BYTES {
             return Ok(Some((json.into(), Position::WithinLine(conversion))));
         }
         tokio::task::yield_now().await;
     }
-    conversion.writer.finish(&mut json);
     json.extend_from_slice(b"}\n");
-    Ok(Some((json.into(), Position::BetweenLines(conversion.messages))))
+    json.shrink_to_fit();
+    // A WebSocket does not charge what it sends.
+    Ok(Some((budget.attach_charge(json.into()), Position::BetweenLines(conversion.messages))))
 }
 
 #[cfg(test)]
 mod tests {
+    use http_body_util::BodyExt;
     use prost::Message;
 
     use super::super::json;
@@ -285,14 +213,21 @@ mod tests {
 
     async fn parts(frames: Vec<u8>) -> Vec<Result<Bytes, Status>> {
         let watch = json::methods().into_values().find(|method| method.path.ends_with("/Watch")).unwrap();
-        let response = from_grpc(Response::new(Body::new(Full::new(Bytes::from(frames)))), &watch).await.unwrap();
+        let response = from_grpc(
+            Response::new(Body::new(Full::new(Bytes::from(frames)))),
+            &watch,
+            &ResponseBudget::new(usize::MAX),
+        )
+        .await
+        .unwrap();
         response.into_body().into_data_stream().collect().await
     }
 
     #[tokio::test]
     async fn only_long_lines_are_sent_in_parts() {
         let parts: Vec<_> = parts([frame(3), frame(6)].concat()).await.into_iter().map(Result::unwrap).collect();
-        assert_eq!(parts.iter().map(|part| part.ends_with(b"\n")).collect::<Vec<_>>(), [true, false, true]);
+        assert!(parts[0].ends_with(b"\n"));
+        assert!(parts[1..].iter().all(|part| part.len() < 3 * PART_BYTES));
         let line: serde_json::Value = serde_json::from_slice(&parts[1..].concat()).unwrap();
         assert_eq!(line["result"]["events"].as_array().unwrap().len(), 6);
     }
@@ -301,6 +236,7 @@ mod tests {
     async fn failure_within_a_line_aborts_the_response() {
         let mut truncated = frame(6);
         truncated.pop();
-        assert_eq!(parts(truncated).await.iter().map(Result::is_ok).collect::<Vec<_>>(), [true, false]);
+        let parts = parts(truncated).await;
+        assert!(parts[0].is_ok() && parts.last().unwrap().is_err());
     }
 }

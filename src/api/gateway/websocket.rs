@@ -172,14 +172,16 @@ where
         let (mut line, mut is_continuation) = (Vec::new(), false);
         while let Some(Ok(frame)) = body.frame().await {
             let Ok(data) = frame.into_data() else { break };
-            line.extend_from_slice(&data);
-            let is_complete = line.ends_with(b"\n");
-            if is_complete {
-                line.pop();
-            }
-            if is_complete || line.len() >= FRAGMENT_BYTES {
-                responses.send(take_fragment(&mut line, is_continuation, is_complete)).await?;
-                is_continuation = !is_complete;
+            for piece in data.chunks(FRAGMENT_BYTES) {
+                line.extend_from_slice(piece);
+                let is_complete = line.ends_with(b"\n");
+                if is_complete {
+                    line.pop();
+                }
+                if is_complete || line.len() >= FRAGMENT_BYTES {
+                    responses.send(take_fragment(&mut line, is_continuation, is_complete)).await?;
+                    is_continuation = !is_complete;
+                }
             }
             if is_continuation {
                 // The rest of a range response is ready immediately, so yield to the other tasks on

@@ -181,7 +181,7 @@ impl Sessions {
         let key = waiter_key(&name, lease);
         let put = pb::PutRequest { key: key.clone(), value, lease, ..Default::default() };
         let own = pb::RangeRequest { key: key.clone(), ..Default::default() };
-        let oldest = Op::RequestRange(owner_query(&name));
+        let oldest = Op::RequestRange(pb::RangeRequest { keys_only: true, ..owner_query(&name) });
         let response = self
             .kv
             .txn(
@@ -192,6 +192,8 @@ impl Sessions {
                     failure: vec![op(Op::RequestRange(own)), op(oldest)],
                 },
             )
+            .await?
+            .load()
             .await?;
         if let Some(connection) = connection.filter(|_| requested_lease == 0) {
             self.implicit_leases.lock().insert(lease, connection);
@@ -224,10 +226,11 @@ impl Sessions {
             sort_order: SortOrder::Descend.into(),
             sort_target: SortTarget::Create.into(),
             max_create_revision: waiter.create_revision - 1,
+            keys_only: true,
             ..Default::default()
         };
         loop {
-            let response = self.kv.range(&self.credentials, &predecessor_query).await?;
+            let response = self.kv.range(&self.credentials, &predecessor_query).await?.load().await?;
             let Some(predecessor) = response.kvs.first() else { return Ok(()) };
             let revision = response.header.as_ref().map_or(0, |header| header.revision);
             // Watch only the predecessor, to avoid a thundering herd.
@@ -250,7 +253,7 @@ impl Sessions {
         let (min_create_revision, max_create_revision) = (waiter.create_revision, waiter.create_revision);
         let key = waiter.key.clone();
         let own = pb::RangeRequest { key, min_create_revision, max_create_revision, ..Default::default() };
-        let response = self.kv.range(&self.credentials, &own).await?;
+        let response = self.kv.range(&self.credentials, &own).await?.load().await?;
         let may_write = |store: &Store, caller: Option<&auth::Caller>| {
             Ok(store.auth().load().check(caller, auth::Access::Write, &waiter.key, &[])?)
         };
@@ -260,7 +263,7 @@ impl Sessions {
 
     /// Reads the owner's key, which is the oldest under `name`.
     pub async fn owner(&self, name: &[u8]) -> Result<pb::RangeResponse, SessionError> {
-        Ok(self.kv.range(&self.credentials, &owner_query(name)).await?)
+        Ok(self.kv.range(&self.credentials, &owner_query(name)).await?.load().await?)
     }
 
     /// Runs `operation` if `key` still has the given create revision.
@@ -275,7 +278,7 @@ impl Sessions {
             success: vec![op(operation)],
             failure: vec![],
         };
-        Ok(self.kv.txn(&self.credentials, txn).await?)
+        Ok(self.kv.txn(&self.credentials, txn).await?.load().await?)
     }
 
     /// Updates the value of a waiter's key. Returns `None` if the key was deleted or recreated.
@@ -294,8 +297,12 @@ impl Sessions {
 
     /// Deletes `key` unconditionally.
     pub async fn remove(&self, key: Bytes) -> Result<Option<pb::ResponseHeader>, SessionError> {
-        let deleted =
-            self.kv.delete_range(&self.credentials, pb::DeleteRangeRequest { key, ..Default::default() }).await?;
+        let deleted = self
+            .kv
+            .delete_range(&self.credentials, pb::DeleteRangeRequest { key, ..Default::default() })
+            .await?
+            .load()
+            .await?;
         Ok(deleted.header)
     }
 

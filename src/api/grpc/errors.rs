@@ -60,6 +60,9 @@ pub enum Error {
     /// A password could not be hashed.
     #[error("bcrypt: {0}")]
     Bcrypt(String),
+    /// A response's revision was compacted while it was sent, and the member needed what it pinned.
+    #[error("response aborted because the client read too slowly")]
+    ResponseEvicted,
     /// A snapshot could not be created or sent. Holds the cause.
     #[error("snapshot: {0}")]
     Snapshot(String),
@@ -78,6 +81,7 @@ impl Error {
             Self::UnknownDowngradeAction | Self::PasswordTooLong | Self::VerifyOnly | Self::Bcrypt(_) => Code::Unknown,
             Self::InvalidToken => Code::Unauthenticated,
             Self::UnknownAlarmAction | Self::DowngradeFormat | Self::DowngradeTarget => Code::InvalidArgument,
+            Self::ResponseEvicted => Code::Aborted,
             Self::Snapshot(_) => Code::Internal,
         }
     }
@@ -103,6 +107,7 @@ impl Error {
             | Self::DowngradeInProgress
             | Self::Learner
             | Self::InvalidToken
+            | Self::ResponseEvicted
             | Self::Snapshot(_) => Cow::Owned(format!("{PREFIX}{self}")),
         }
     }
@@ -111,7 +116,7 @@ impl Error {
     /// have been applied.
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::Raft(_) | Self::Snapshot(_) => true,
+            Self::Raft(_) | Self::Snapshot(_) | Self::ResponseEvicted => true,
             Self::Validation(_)
             | Self::State(_)
             | Self::Membership(_)
@@ -131,7 +136,7 @@ impl Error {
     /// Returns true if every member would return this error at the same applied index.
     pub fn is_deterministic(&self) -> bool {
         match self {
-            Self::Raft(_) | Self::Snapshot(_) | Self::InvalidToken | Self::Bcrypt(_) => false,
+            Self::Raft(_) | Self::Snapshot(_) | Self::ResponseEvicted | Self::InvalidToken | Self::Bcrypt(_) => false,
             Self::Validation(_)
             | Self::State(_)
             | Self::Membership(_)
@@ -160,6 +165,7 @@ impl Error {
                 | raft::Error::Stopped => false,
             },
             Self::Validation(_)
+            | Self::ResponseEvicted
             | Self::State(_)
             | Self::Membership(_)
             | Self::UnknownAlarmAction

@@ -92,6 +92,12 @@ where
             }
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => match frame.into_data() {
+                    // Buffering a large frame would keep its capacity for the rest of the response.
+                    Ok(data) if self.buffer.is_empty() && (1..=self.passthrough_bytes).contains(&data.len()) => {
+                        self.buffer = BytesMut::new();
+                        self.passthrough_bytes -= data.len();
+                        return Poll::Ready(Some(Ok(Frame::data(data))));
+                    }
                     Ok(data) => self.buffer.extend_from_slice(&data),
                     Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
                 },

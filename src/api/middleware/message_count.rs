@@ -16,7 +16,6 @@ use tonic::codegen::StdError;
 
 use super::response_body::PREFIX_BYTES;
 use crate::api::grpc::limits::request_budget::{RequestBudget, Reservation, too_many_requests};
-use crate::api::grpc::limits::response_budget::ResponseBudget;
 use crate::metrics::GrpcMethod;
 
 /// Finds message boundaries in a body that arrives in arbitrary chunks.
@@ -97,11 +96,6 @@ impl<B> PeerBody<B> {
     pub fn new(body: B, budget: RequestBudget) -> Self {
         Self { body, counter: MessageCounter::default(), is_at_boundary: false, budget, reservation: None }
     }
-
-    /// Returns the budget for responses.
-    pub fn response_budget(&self) -> &ResponseBudget {
-        self.budget.response_budget()
-    }
 }
 
 impl<B> http_body::Body for PeerBody<B>
@@ -147,6 +141,7 @@ mod tests {
     use http_body_util::StreamBody;
 
     use super::*;
+    use crate::api::grpc::limits::response_budget::ResponseBudget;
 
     /// Returns a body that yields `message` and then stalls.
     fn stalled_body(

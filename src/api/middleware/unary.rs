@@ -4,8 +4,8 @@
 //! buffer, and that overhead costs more than a key lookup.
 //!
 //! Only the common case is handled here: exactly one uncompressed message that ends the stream. Any
-//! other request (compressed, oversized or malformed) is replayed in full to the generated service,
-//! so protocol errors still come from tonic.
+//! other request (compressed, oversized or malformed) is replayed in full to tonic,
+//! so protocol errors still come from there.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -17,11 +17,10 @@ use http_body::{Frame, SizeHint};
 use prost::Message;
 use tonic::Status;
 use tonic::body::Body;
+use tonic::codec::{Codec as _, Streaming};
 
-use super::response_body::{self, PREFIX_BYTES};
-use crate::api::grpc::limits::response_budget::ResponseBudget;
-
-pub use super::response_body::UnaryResponse;
+use super::response_body::{IntoBody, PREFIX_BYTES};
+use crate::proto::Codec;
 
 /// Smaller frames are coalesced, because each buffered frame has a fixed overhead.
 const SMALL_FRAME_BYTES: usize = 4 << 10;
@@ -90,6 +89,21 @@ where
     UnaryRequest::Fallback(BufferedFrames { is_end: is_end && frames.is_empty(), frames })
 }
 
+/// Reads a request that [`read`] has declined, as tonic's generated services do. The stream in the
+/// result keeps the request charged.
+///
+/// # Errors
+/// Fails if the request is missing, malformed or larger than `bytes_max`.
+pub async fn read_with_tonic<Q: Message + Default + 'static>(
+    body: Body,
+    bytes_max: usize,
+) -> Result<(Q, Streaming<Q>), Status> {
+    let mut messages = Streaming::new_request(Codec::<(), Q>::default().decoder(), body, None, Some(bytes_max));
+    let message = messages.message().await?.ok_or_else(|| Status::internal("Missing request message."))?;
+    messages.trailers().await?;
+    Ok((message, messages))
+}
+
 /// Appends the coalesced small frames to `frames`.
 fn flush_small<E>(frames: &mut VecDeque<Result<Frame<Bytes>, E>>, small: &mut BytesMut) {
     if !small.is_empty() {
@@ -132,10 +146,10 @@ fn single_message(data: &Bytes, bytes_max: usize) -> Option<Bytes> {
 
 /// Builds a unary response: headers, message and trailers, or a trailers-only response for an
 /// error.
-pub fn respond<A: UnaryResponse>(response: Result<A, Status>, response_budget: &ResponseBudget) -> Response<Body> {
-    match response.and_then(|response| response_body::UnaryBody::new(response, response_budget)) {
+pub fn respond(response: Result<impl IntoBody, Status>) -> Response<Body> {
+    match response.and_then(IntoBody::into_body) {
         Ok(body) => {
-            let mut response = Response::new(Body::new(body));
+            let mut response = Response::new(body);
             response.headers_mut().insert(header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
             response
         }
@@ -283,20 +297,19 @@ mod tests {
 
     #[tokio::test]
     async fn success_is_a_message_and_ok_trailers() {
-        let message =
-            pb::PutResponse { header: Some(pb::ResponseHeader { revision: 3, ..Default::default() }), prev_kv: None };
-        let response = respond(Ok(message.clone()), &ResponseBudget::new(0));
+        let message = pb::CompactionResponse { header: Some(pb::ResponseHeader { revision: 3, ..Default::default() }) };
+        let response = respond(Ok(message));
         assert_eq!(response.headers()["content-type"], "application/grpc");
         let body = response.into_body().collect().await.unwrap();
         assert_eq!(body.trailers().unwrap()["grpc-status"], "0");
         let bytes = body.to_bytes();
-        assert_eq!(pb::PutResponse::decode(&bytes[PREFIX_BYTES..]).unwrap(), message);
+        assert_eq!(pb::CompactionResponse::decode(&bytes[PREFIX_BYTES..]).unwrap(), message);
         assert_eq!(bytes[..PREFIX_BYTES], [0, 0, 0, 0, (bytes.len() - PREFIX_BYTES) as u8]);
     }
 
     #[test]
     fn error_is_a_trailers_only_response() {
-        let response = respond::<pb::PutResponse>(Err(Status::not_found("no such thing")), &ResponseBudget::new(0));
+        let response = respond(Err::<pb::CompactionResponse, _>(Status::not_found("no such thing")));
         assert_eq!(response.headers()["grpc-status"], "5");
         assert!(response.body().is_end_stream());
     }

@@ -11,7 +11,6 @@ use ::http::{HeaderMap, HeaderValue, Request, Response};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use http_body::Frame;
-use prost::Message;
 use tokio::sync::watch as channel;
 use tonic::Code;
 use tonic::body::Body;
@@ -24,7 +23,6 @@ use crate::api::middleware::headers::{self, GrpcHeaders};
 use crate::api::middleware::message_count::{self, MessageCounter};
 use crate::api::middleware::slow_log::{FinishedCall, RequestStats, SlowLog};
 use crate::api::middleware::traces::SpanContext;
-use crate::api::middleware::unary;
 use crate::api::middleware::watch_body::trailers;
 use crate::api::router::ResponseFuture;
 use crate::metrics::GrpcMethod;
@@ -127,12 +125,6 @@ pub(super) fn with_deadline(
         };
         finish_response(response, call)
     }))
-}
-
-/// Collects the request details for the slow log.
-pub(super) fn request_stats(request: Bytes, response: Option<&impl unary::UnaryResponse>) -> RequestStats {
-    let (request_count, response_count) = response.map_or((0, 0), unary::UnaryResponse::counts);
-    RequestStats { request, request_count, response_count, response_bytes: response.map_or(0, Message::encoded_len) }
 }
 
 /// Translates errors and applies compression. Finishes a unary call, or wraps a stream so that its

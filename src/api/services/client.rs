@@ -16,10 +16,10 @@ use prost::Message;
 use tokio::sync::watch as channel;
 use tonic::body::Body;
 use tonic::codec::{Codec as _, Streaming};
-use tonic::codegen::{Service, StdError as BoxError};
+use tonic::codegen::StdError as BoxError;
 use tonic_health::pb::health_server::HealthServer;
 
-use super::call::{Call, counted_body, finish_response, reject, request_stats, serve, with_deadline};
+use super::call::{Call, counted_body, finish_response, reject, serve, with_deadline};
 use crate::api::grpc::authn::Authenticator;
 use crate::api::grpc::concurrency::ConnectionHandle;
 use crate::api::grpc::limits::request_budget::RequestBudget;
@@ -29,6 +29,7 @@ use crate::api::middleware::gzip::{Direction, GzipBody};
 use crate::api::middleware::headers::{self, GrpcHeaders};
 use crate::api::middleware::rate_limit::RateLimiter;
 use crate::api::middleware::recv_backlog::{BIDI_METHODS, StreamSet};
+use crate::api::middleware::response_body::IntoBody;
 use crate::api::middleware::response_faults::{self, CallKind};
 use crate::api::middleware::slow_log::SlowLog;
 use crate::api::middleware::unary::{self, UnaryRequest};
@@ -68,11 +69,12 @@ const LEARNER_METHODS: [&str; 6] = [
 ];
 
 pub(super) const WATCH: &str = "/etcdserverpb.Watch/Watch";
+const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 
 /// Methods with a streaming response, whose status arrives in the trailers.
 const STREAMING_METHODS: [&str; 6] = [
     WATCH,
-    "/etcdserverpb.KV/RangeStream",
+    RANGE_STREAM,
     "/etcdserverpb.Lease/LeaseKeepAlive",
     "/etcdserverpb.Maintenance/Snapshot",
     "/v3electionpb.Election/Observe",
@@ -87,9 +89,7 @@ pub(super) struct ClientServices {
     pub rate_limiter: RateLimiter,
     /// True once the member has had no leader for long enough to end `hasleader` streams.
     pub leader_lost: channel::Receiver<bool>,
-    pub kv: pb::kv_server::KvServer<grpc::kv::Kv>,
-    /// The KV service without tonic's wrapper, for the unary fast path.
-    pub kv_direct: Arc<grpc::kv::Kv>,
+    pub kv: Arc<grpc::kv::Kv>,
     pub message_bytes_max: usize,
     pub request_budget: RequestBudget,
     pub watch: grpc::watch::WatchService,
@@ -174,12 +174,13 @@ impl ClientServices {
             Err(rejection) => return reject(rejection),
         };
         let request = headers::strip_unused(request);
-        if !grpc_headers.is_gzip && request.uri().path().starts_with("/etcdserverpb.KV/") {
+        let path = request.uri().path();
+        if !grpc_headers.is_gzip && path.starts_with("/etcdserverpb.KV/") && path != RANGE_STREAM {
             return self.dispatch_kv(request, call);
         }
         let request = self.prepare_request(request, grpc_headers, call.as_ref());
         match service_name(request.uri().path()) {
-            KV => serve(&self.kv, request, call),
+            KV => self.dispatch_kv(request, call),
             "etcdserverpb.Watch" => self.serve_watch(request, call),
             "etcdserverpb.Lease" => serve(&self.lease, request, call),
             "etcdserverpb.Cluster" => serve(&self.cluster, request, call),
@@ -198,7 +199,7 @@ impl ClientServices {
 
     fn dispatch_kv<B: RequestBody>(&self, request: Request<B>, call: Option<Call>) -> ResponseFuture {
         let (kv, credentials) =
-            (self.kv_direct.clone(), self.access.credentials_if_enabled(request.headers(), request.extensions()));
+            (self.kv.clone(), self.access.credentials_if_enabled(request.headers(), request.extensions()));
         match request.uri().path() {
             "/etcdserverpb.KV/Range" => {
                 self.unary(request, call, async move |message| kv.range(&credentials, &message).await)
@@ -212,14 +213,17 @@ impl ClientServices {
             "/etcdserverpb.KV/Txn" => {
                 self.unary(request, call, async move |message| kv.txn(&credentials, message).await)
             }
-            _ => {
-                serve(&self.kv, request.map(|body| counted_body(self.request_budget.track(body), call.as_ref())), call)
+            RANGE_STREAM => {
+                self.unary(request, call, async move |message| kv.range_stream(&credentials, message).await)
             }
+            "/etcdserverpb.KV/Compact" => {
+                self.unary(request, call, async move |message| kv.compact(&credentials, message).await)
+            }
+            _ => Box::pin(std::future::ready(finish_response(unknown_method(&request, true).into_http(), call))),
         }
     }
 
-    /// Wraps a request's body with memory accounting, decompression and message counting, for
-    /// tonic's services.
+    /// Wraps a request's body with memory accounting, decompression and message counting.
     fn prepare_request<B: RequestBody>(
         &self,
         mut request: Request<B>,
@@ -264,42 +268,40 @@ impl ClientServices {
         with_deadline(future, call)
     }
 
-    /// Serves a unary KV call with `handle` on the fast path, falling back to tonic.
+    /// Serves a KV call, which has one request message, with `handle`.
     fn unary<B, Q, A, F, R>(&self, request: Request<B>, call: Option<Call>, handle: F) -> ResponseFuture
     where
         B: RequestBody,
         Q: Message + Default + 'static,
-        A: unary::UnaryResponse,
+        A: IntoBody,
         F: FnOnce(Q) -> R + Send + 'static,
         R: Future<Output = Result<A, grpc::Error>> + Send,
     {
-        let (bytes_max, mut service) = (self.message_bytes_max, self.kv.clone());
-        let (parts, body) = request.into_parts();
+        let bytes_max = self.message_bytes_max;
         // The request stays charged until the response is ready.
-        let mut body = self.request_budget.track(body);
+        let mut body = self.request_budget.track(request.into_body());
         let timing = call.as_ref().map(|call| (call.slow_log.clone(), call.started));
         let future = async move {
-            match unary::read(&mut body, bytes_max).await {
-                UnaryRequest::Message(message, encoded) => {
-                    let result = handle(message).await.map_err(tonic::Status::from);
-                    let stats = timing.and_then(|(slow_log, started)| {
-                        let now = slow_log.clock.now();
-                        slow_log
-                            .needs_stats(now.saturating_sub(started), now)
-                            .then(|| Box::new(request_stats(encoded, result.as_ref().ok())))
-                    });
-                    let mut response = unary::respond(result, body.response_budget());
-                    if let Some(stats) = stats {
-                        response.extensions_mut().insert(stats);
-                    }
-                    response
-                }
+            let (message, encoded, _charged) = match unary::read(&mut body, bytes_max).await {
+                UnaryRequest::Message(message, encoded) => (message, Some(encoded), None),
                 UnaryRequest::Fallback(buffered) => {
-                    let request = Request::from_parts(parts, Body::new(buffered.chain(body)));
-                    let Ok(response) = service.call(request).await;
-                    response
+                    match Box::pin(unary::read_with_tonic(Body::new(buffered.chain(body)), bytes_max)).await {
+                        Ok((message, rest)) => (message, None, Some(Box::new(rest))),
+                        Err(rejection) => return rejection.into_http(),
+                    }
                 }
+            };
+            let result = handle(message).await.map_err(tonic::Status::from);
+            let needs_stats = timing.is_some_and(|(slow_log, started)| {
+                let now = slow_log.clock.now();
+                slow_log.needs_stats(now.saturating_sub(started), now)
+            });
+            let stats = encoded.filter(|_| needs_stats).and_then(|encoded| A::stats(encoded, result.as_ref().ok()));
+            let mut response = unary::respond(result);
+            if let Some(stats) = stats {
+                response.extensions_mut().insert(Box::new(stats));
             }
+            response
         };
         with_deadline(future, call)
     }

@@ -87,8 +87,8 @@ impl Services {
         let quota = Arc::new(quota.with_faults(access.faults().cloned()));
         let (serving, serving_rx) = channel::channel(true);
         let (leader_lost_tx, leader_lost) = channel::channel(false);
-        let budget_bytes = client_buffer_bytes(config);
-        let response_budget = ResponseBudget::new(budget_bytes);
+        let budget_bytes = client_buffer_bytes(config, memory_budget::REQUESTS);
+        let response_budget = ResponseBudget::new(client_buffer_bytes(config, memory_budget::UNREAD_RESPONSES));
         let request_budget = RequestBudget::new(
             budget_bytes.max(message_bytes_max.saturating_mul(LARGE_REQUESTS_MIN)),
             response_budget.clone(),
@@ -123,8 +123,7 @@ impl Services {
             slow_log: slow_log.clone(),
             rate_limiter: RateLimiter::new(config.rate_limits),
             leader_lost,
-            kv: sized!(pb::kv_server::KvServer::from_arc(kv.clone())),
-            kv_direct: kv,
+            kv,
             message_bytes_max,
             request_budget: request_budget.clone(),
             watch: grpc::watch::WatchService::new(hub.clone(), Some(access.clone())),
@@ -233,10 +232,10 @@ impl Services {
     }
 }
 
-/// Returns the memory limit for unread responses, which also applies to partial requests.
-fn client_buffer_bytes(config: &Config) -> usize {
+/// Returns the memory limit for unread responses or for requests. One flag overrides both.
+fn client_buffer_bytes(config: &Config, default: memory_budget::MemoryBudget) -> usize {
     match config.unread_answer_bytes {
-        0 => memory_budget::UNREAD_RESPONSES.bytes(),
+        0 => default.bytes(),
         bytes => bytes,
     }
 }

@@ -17,6 +17,7 @@ use crate::api::grpc::limits::request_budget::RequestBudget;
 use crate::api::grpc::peer::{LazyMessage, PeerAuthFlag};
 use crate::api::middleware::message_count::PeerBody;
 use crate::api::middleware::peer_stream;
+use crate::api::middleware::response_body::IntoBody;
 use crate::api::middleware::unary::{self, UnaryRequest};
 use crate::api::router::{GrpcHandler, ResponseFuture, service_name, unknown_method};
 use crate::proto::Codec;
@@ -98,7 +99,7 @@ impl PeerServices {
     ) -> ResponseFuture
     where
         Q: Message + Default + 'static,
-        A: unary::UnaryResponse,
+        A: IntoBody,
         R: Future<Output = Result<tonic::Response<A>, tonic::Status>> + Send,
     {
         let mut service = self.peer.clone();
@@ -107,7 +108,7 @@ impl PeerServices {
             match unary::read(&mut body, bytes_max).await {
                 UnaryRequest::Message(message, _) => {
                     let result = handle(tonic::Request::new(message)).await;
-                    unary::respond(result.map(tonic::Response::into_inner), body.response_budget())
+                    unary::respond(result.map(tonic::Response::into_inner))
                 }
                 UnaryRequest::Fallback(buffered) => {
                     let request = Request::from_parts(parts, Body::new(buffered.chain(body)));

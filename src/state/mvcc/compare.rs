@@ -220,7 +220,7 @@ impl<'a> Intervals<'a> {
                 }
 
                 for &target_index in &used_targets {
-                    let rank = || summary.rank(reader.record(version).must_load().value());
+                    let rank = || summary.rank(reader.records.locate(version).must_load().value());
                     summary.observe(
                         target_index,
                         interval,

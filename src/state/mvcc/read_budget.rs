@@ -24,8 +24,6 @@ pub struct ReadBudget {
     waiter: Option<Weak<WaiterToken>>,
     /// True if the read may block on disk I/O.
     may_block: bool,
-    /// The records that the response may still take, or `None` once the limit was exceeded.
-    remaining_records: Cell<Option<u64>>,
 }
 
 /// Held by the caller that waits for a read. Dropping it cancels the read.
@@ -35,12 +33,7 @@ pub struct WaiterToken;
 impl ReadBudget {
     /// Creates a budget of `steps` for a read that must not block.
     pub fn new(steps: u64) -> Self {
-        Self {
-            remaining: Cell::new(Some(steps)),
-            waiter: None,
-            may_block: false,
-            remaining_records: Cell::new(Some(u64::MAX)),
-        }
+        Self { remaining: Cell::new(Some(steps)), waiter: None, may_block: false }
     }
 
     /// Creates a budget that allows blocking and is unlimited until `waiter` is dropped.
@@ -65,28 +58,14 @@ impl ReadBudget {
         self.waiter.as_ref().filter(|waiter| waiter.strong_count() > 0).map(|_| STEPS_PER_CANCEL_CHECK)
     }
 
-    /// Limits the number of records in the response, across all ranges.
-    pub fn limit_records(&self, records: u64) {
-        self.remaining_records.set(Some(records));
-    }
-
-    /// Counts records added to the response. Exceeding the limit exhausts the budget.
-    pub fn charge_records(&self, records: usize) {
-        let remaining = self.remaining_records.get().and_then(|remaining| remaining.checked_sub(records as u64));
-        self.remaining_records.set(remaining);
-        if remaining.is_none() {
-            self.remaining.set(None);
-        }
-    }
-
-    /// Returns true if the response exceeded its record limit.
-    pub fn exceeded_record_limit(&self) -> bool {
-        self.remaining_records.get().is_none()
-    }
-
     /// Returns true if the read may block on disk I/O.
     pub fn may_block(&self) -> bool {
         self.may_block
+    }
+
+    /// Returns true if the read serves a client, and so may fail.
+    pub fn has_waiter(&self) -> bool {
+        self.waiter.is_some()
     }
 
     /// Exhausts the budget.
@@ -145,7 +124,7 @@ mod tests {
 
     fn costs_more_than(view: &View, request: &pb::RangeRequest, steps: u64) -> bool {
         let budget = ReadBudget::new(steps);
-        let response = view.range_with_budget(request, &budget);
+        let response = view.range_with_budget(request, &budget, usize::MAX).map(|partial| partial.message);
         assert!(budget.is_exhausted() || response == view.range(request), "{request:?}");
         budget.is_exhausted()
     }
@@ -191,31 +170,14 @@ mod tests {
         let waiter = Arc::new(WaiterToken);
         let budget = ReadBudget::until_cancelled(&waiter);
         assert_eq!(
-            view.txn_with_budget(&txn, &budget),
+            view.txn_with_budget(&txn, &budget, usize::MAX).map(|partial| partial.message),
             view.txn(&txn),
             "the budget refills at each cancellation check"
         );
         assert!(!budget.is_exhausted());
         drop(waiter);
-        drop(view.txn_with_budget(&txn, &budget));
+        drop(view.txn_with_budget(&txn, &budget, usize::MAX).map(|partial| partial.message));
         assert!(budget.is_exhausted());
-    }
-
-    #[test]
-    fn record_limit_applies_across_a_txn() {
-        let view = store().view();
-        let op = pb::RequestOp { request: Some(Request::RequestRange(all())) };
-        let txn = pb::TxnRequest { success: vec![op; 10], ..Default::default() };
-        for (records, exceeded_record_limit) in [(10 * KEYS as u64 / 2, false), (10 * KEYS as u64 / 2 - 1, true)] {
-            let budget = ReadBudget::new(1 << 40);
-            budget.limit_records(records);
-            drop(view.txn_with_budget(&txn, &budget));
-            assert_eq!(
-                (budget.exceeded_record_limit(), budget.is_exhausted()),
-                (exceeded_record_limit, exceeded_record_limit),
-                "{records}"
-            );
-        }
     }
 
     #[test]
@@ -229,9 +191,9 @@ mod tests {
         let comparisons = pb::TxnRequest { compare: vec![compare; 100], ..Default::default() };
         for txn in [ranges, comparisons] {
             let [small, large] = [ReadBudget::new(1_000), ReadBudget::new(1 << 40)];
-            drop(view.txn_with_budget(&txn, &small));
+            drop(view.txn_with_budget(&txn, &small, usize::MAX).map(|partial| partial.message));
             assert!(small.is_exhausted());
-            assert_eq!(view.txn_with_budget(&txn, &large), view.txn(&txn));
+            assert_eq!(view.txn_with_budget(&txn, &large, usize::MAX).map(|partial| partial.message), view.txn(&txn));
             assert!(!large.is_exhausted());
         }
     }

@@ -13,7 +13,8 @@ use super::compare;
 use super::key_index::{KeyRange, NEWEST};
 use super::range::Reader;
 use super::read_budget::ReadBudget;
-use super::write_txn::{INLINE_KEYS_READ_MAX, WriteTxn};
+use super::response::Reads;
+use super::write_txn::WriteTxn;
 use crate::base::tunable::Tunable;
 use crate::proto::etcdserverpb as pb;
 use crate::state::error::Error;
@@ -30,15 +31,20 @@ const BATCH_COST_FACTOR: u64 = 4;
 type TxnPath = Vec<bool>;
 
 /// Executes a transaction. The top-level response has no header. As in etcd, each operation's
-/// header carries only the revision, and a nested transaction's header is empty.
+/// header carries only the revision, and a nested transaction's header is empty. The response's
+/// records are noted in `reads`.
 ///
 /// # Errors
 /// [`Error::Compacted`], [`Error::FutureRevision`], [`Error::LeaseNotFound`] or
 /// [`Error::KeyNotFound`]. Nothing has been written in that case.
-pub fn execute(write_txn: &mut WriteTxn<'_>, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
+pub fn execute(
+    write_txn: &mut WriteTxn<'_>,
+    reads: &mut Reads,
+    request: &pb::TxnRequest,
+) -> Result<pb::TxnResponse, Error> {
     let path = choose_path(write_txn.reader(), request);
     validate(write_txn, request, &mut path.iter().copied())?;
-    execute_path(write_txn, request, &mut path.into_iter())
+    execute_path(write_txn, reads, request, &mut path.into_iter())
 }
 
 /// Returns an upper bound on a transaction's cost over all branches; see
@@ -50,9 +56,7 @@ pub fn estimate_cost(reader: Reader<'_>, request: &pb::TxnRequest) -> u64 {
         let full_scan = compare::estimate_steps(reader, KeyRange::Span { start: &[], end: None }, cost.operand_bytes);
         compare_steps = compare_steps.min(BATCH_COST_FACTOR.saturating_mul(full_scan).max(SEQUENTIAL_STEPS_MAX.get()));
     }
-    // Reads beyond this limit are deferred until after the transaction is applied.
-    let steps = compare_steps.saturating_add(cost.keys_read.min(INLINE_KEYS_READ_MAX.get()));
-    (steps / STEPS_PER_WRITE).saturating_add(cost.op_count)
+    (compare_steps / STEPS_PER_WRITE).saturating_add(cost.op_count)
 }
 
 /// The components of a transaction's cost.
@@ -62,8 +66,6 @@ struct TxnCost {
     compare_steps: u64,
     /// The length of the longest value operand.
     operand_bytes: usize,
-    /// The number of keys that ranges read.
-    keys_read: u64,
     /// The number of keys written or deleted, plus one per comparison and range.
     op_count: u64,
 }
@@ -85,15 +87,11 @@ fn cost_breakdown(reader: Reader<'_>, request: &pb::TxnRequest) -> TxnCost {
             TxnCost { op_count: count_keys(&delete.key, &delete.range_end), ..TxnCost::default() }
         }
         Request::RequestTxn(txn) => cost_breakdown(reader, txn),
-        Request::RequestRange(range) => {
-            TxnCost { keys_read: reader.estimate_keys_read(range), op_count: 1, ..TxnCost::default() }
-        }
-        Request::RequestPut(_) => TxnCost { op_count: 1, ..TxnCost::default() },
+        Request::RequestRange(_) | Request::RequestPut(_) => TxnCost { op_count: 1, ..TxnCost::default() },
     });
     compares.chain(ops).fold(TxnCost::default(), |sum, cost| TxnCost {
         compare_steps: sum.compare_steps.saturating_add(cost.compare_steps),
         operand_bytes: sum.operand_bytes.max(cost.operand_bytes),
-        keys_read: sum.keys_read.saturating_add(cost.keys_read),
         op_count: sum.op_count.saturating_add(cost.op_count),
     })
 }
@@ -203,6 +201,7 @@ fn validate(
 
 fn execute_path(
     write_txn: &mut WriteTxn<'_>,
+    reads: &mut Reads,
     request: &pb::TxnRequest,
     path: &mut dyn Iterator<Item = bool>,
 ) -> Result<pb::TxnResponse, Error> {
@@ -211,22 +210,22 @@ fn execute_path(
         let response = match op {
             None => None,
             Some(Request::RequestRange(range)) => {
-                let mut response = write_txn.range(range)?;
+                let mut response = reads.range(write_txn, range)?;
                 response.header = header(write_txn);
                 Some(Response::ResponseRange(response))
             }
             Some(Request::RequestPut(put)) => {
-                let mut response = write_txn.put(put);
+                let mut response = reads.put(write_txn, put);
                 response.header = header(write_txn);
                 Some(Response::ResponsePut(response))
             }
             Some(Request::RequestDeleteRange(delete)) => {
-                let mut response = write_txn.delete_range(delete);
+                let mut response = reads.delete_range(write_txn, delete);
                 response.header = header(write_txn);
                 Some(Response::ResponseDeleteRange(response))
             }
             Some(Request::RequestTxn(nested)) => {
-                let mut response = execute_path(write_txn, nested, path)?;
+                let mut response = execute_path(write_txn, reads, nested, path)?;
                 response.header = Some(pb::ResponseHeader::default());
                 Some(Response::ResponseTxn(response))
             }

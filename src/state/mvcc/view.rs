@@ -6,13 +6,14 @@ use bytes::Bytes;
 
 use super::hash::{self, HashKv, HashRange};
 use super::key_index::{KeyIndex, KeyRange, NEWEST};
-use super::range::Reader;
+use super::range::{Cursor, Listed, Reader};
 use super::read_budget::ReadBudget;
 use super::records::Records;
+use super::response::{Found, Partial, Reads, ResponseMode};
 use super::txn;
 use super::write_txn::WriteTxn;
 use crate::proto::Version;
-use crate::proto::{Record, etcdserverpb as pb};
+use crate::proto::{Record, RecordRef, etcdserverpb as pb};
 use crate::state::error::Error;
 use crate::state::event::Revision;
 
@@ -26,7 +27,8 @@ pub struct Page {
 }
 
 /// A snapshot of the store. A view is cheap to take, but while it exists the writer copies the
-/// nodes it changes. Long reads should therefore take a new view per page.
+/// nodes it changes. Long reads should therefore take a new view per page, under a
+/// [`Hold`](crate::state::Hold).
 #[derive(Clone, Debug)]
 pub struct View {
     pub(in crate::state) index: KeyIndex,
@@ -46,16 +48,16 @@ impl View {
         self.compact_revision
     }
 
-    /// Executes a range request. The response has no header.
+    /// Executes a range request and loads all its records. The response has no header. Blocks.
     ///
     /// # Errors
     /// [`Error::Compacted`] or [`Error::FutureRevision`].
     pub fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
-        self.reader(None).range(request)
+        Ok(self.reader(None).range(request, usize::MAX)?.response)
     }
 
-    /// Like [`View::range`], within `budget`. If the budget is exhausted afterwards, the response
-    /// must be discarded.
+    /// Like [`View::range`], but loads only cached records of at most `loaded_bytes_max`. If the budget
+    /// is exhausted afterwards, the result must be discarded.
     ///
     /// # Errors
     /// See [`View::range`].
@@ -63,31 +65,72 @@ impl View {
         &self,
         request: &pb::RangeRequest,
         budget: &ReadBudget,
-    ) -> Result<pb::RangeResponse, Error> {
-        self.reader(Some(budget)).range(request)
+        loaded_bytes_max: usize,
+    ) -> Result<Partial<pb::RangeResponse>, Error> {
+        let Listed { response, list } = self.reader(Some(budget)).range(request, loaded_bytes_max)?;
+        Ok(Partial { message: response, lists: list.map(|list| (0, list)).into_iter().collect() })
     }
 
-    /// Executes a read-only transaction. Any writes are discarded.
+    /// Counts a range, and returns the response without records and a cursor over them. If the budget
+    /// is exhausted afterwards, the result must be discarded.
+    ///
+    /// # Errors
+    /// See [`View::range`].
+    pub fn open_range(
+        &self,
+        request: &pb::RangeRequest,
+        budget: &ReadBudget,
+    ) -> Result<(pb::RangeResponse, Cursor), Error> {
+        let reader = self.reader(Some(budget));
+        Ok(reader.open(reader.select(request)?))
+    }
+
+    /// Executes a transaction that has only ranges, and loads all its records. Blocks.
     ///
     /// # Errors
     /// [`Error::Compacted`] or [`Error::FutureRevision`].
     pub fn txn(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
-        self.execute(request, None)
+        Ok(self.execute(request, None, usize::MAX)?.message)
     }
 
-    /// Like [`View::txn`], within `budget`. If the budget is exhausted afterwards, the response
-    /// must be discarded.
+    /// Like [`View::txn`], with the limits of [`View::range_with_budget`].
     ///
     /// # Errors
-    /// See [`View::txn`].
-    pub fn txn_with_budget(&self, request: &pb::TxnRequest, budget: &ReadBudget) -> Result<pb::TxnResponse, Error> {
-        self.execute(request, Some(budget))
+    /// See [`View::txn`] and [`View::find`].
+    pub fn txn_with_budget(
+        &self,
+        request: &pb::TxnRequest,
+        budget: &ReadBudget,
+        loaded_bytes_max: usize,
+    ) -> Result<Partial<pb::TxnResponse>, Error> {
+        self.execute(request, Some(budget), loaded_bytes_max)
     }
 
-    fn execute(&self, request: &pb::TxnRequest, budget: Option<&ReadBudget>) -> Result<pb::TxnResponse, Error> {
+    fn execute(
+        &self,
+        request: &pb::TxnRequest,
+        budget: Option<&ReadBudget>,
+        loaded_bytes_max: usize,
+    ) -> Result<Partial<pb::TxnResponse>, Error> {
         let mut index = self.index.clone();
         let write_txn = WriteTxn::new(&mut index, &self.records, self.revision, self.compact_revision, None);
-        txn::execute(&mut write_txn.with_budget(budget), request)
+        let mut reads = Reads::new(ResponseMode::Deferred);
+        let response = txn::execute(&mut write_txn.with_budget(budget), &mut reads, request)?;
+        Ok(self.find(&reads, budget, loaded_bytes_max)?.fill(response))
+    }
+
+    /// Finds the records of a response, with the limits of [`View::range_with_budget`]. Without a budget,
+    /// it waits for the disk. The view must have the revisions that the operations saw.
+    ///
+    /// # Errors
+    /// [`Error::ResponseTooLarge`].
+    pub fn find(&self, reads: &Reads, budget: Option<&ReadBudget>, loaded_bytes_max: usize) -> Result<Found, Error> {
+        reads.find(self.reader(budget), loaded_bytes_max)
+    }
+
+    /// Finds the record of a version that this view has. Reads no file.
+    pub fn locate(&self, version: Version) -> RecordRef {
+        self.records.locate(version)
     }
 
     /// Counts the keys in a range at the view's revision.
@@ -97,32 +140,23 @@ impl View {
 
     /// Returns the first page of a request's range at its revision: at most `keys_max` records and
     /// about `bytes_max` bytes, but at least one record. The request's sort order, limit and
-    /// filters are ignored. If the budget is exhausted afterwards, the page must be discarded.
+    /// filters are ignored. Blocks.
     ///
     /// # Errors
     /// [`Error::Compacted`] or [`Error::FutureRevision`].
-    pub fn page(
-        &self,
-        request: &pb::RangeRequest,
-        keys_max: usize,
-        bytes_max: usize,
-        budget: Option<&ReadBudget>,
-    ) -> Result<Page, Error> {
-        let reader = self.reader(budget);
-        let at_rev = reader.resolve_revision(request.revision)?;
+    pub fn page(&self, request: &pb::RangeRequest, keys_max: usize, bytes_max: usize) -> Result<Page, Error> {
+        let at_rev = self.reader(None).resolve_revision(request.revision)?;
         let mut page = Page::default();
         let mut bytes = 0;
         let range = KeyRange::new(&request.key, &request.range_end);
 
         let flow = self.index.scan(range, at_rev, |entry| {
-            if !reader.charge(1) {
-                return ControlFlow::Break(Bytes::new());
-            }
             let Some(version) = entry.live_at(at_rev) else { return ControlFlow::Continue(()) };
             if !page.records.is_empty() && (page.records.len() >= keys_max || bytes >= bytes_max) {
                 return ControlFlow::Break(entry.key().into());
             }
-            let record = reader.response_record(request, version, || entry.key());
+            let record =
+                if request.keys_only { version.without_value(&entry.key()) } else { self.locate(version).must_load() };
             bytes += record.size();
             page.records.push(record);
             ControlFlow::Continue(())
@@ -146,7 +180,7 @@ impl View {
     /// Collects the records of [`View::versions`]. Intended for tests.
     pub fn records(&self) -> Vec<(Revision, bool, Record)> {
         self.versions()
-            .map(|version| (version.revision(), version.is_tombstone, self.records.get(version).must_load()))
+            .map(|version| (version.revision(), version.is_tombstone, self.locate(version).must_load()))
             .collect()
     }
 
@@ -165,8 +199,8 @@ impl View {
         Ok(HashRange::of_request(&self.index, self.compact_revision, at_rev))
     }
 
-    fn reader<'a>(&'a self, budget: Option<&'a ReadBudget>) -> Reader<'a> {
+    pub(super) fn reader<'a>(&'a self, budget: Option<&'a ReadBudget>) -> Reader<'a> {
         let Self { index, records, revision, compact_revision } = self;
-        Reader { index, records, pending: &[], revision: *revision, compact_revision: *compact_revision, budget }
+        Reader { index, records, revision: *revision, compact_revision: *compact_revision, budget }
     }
 }

@@ -10,21 +10,11 @@ use super::key_index::{KeyIndex, KeyRange, NEWEST};
 use super::range::Reader;
 use super::read_budget::ReadBudget;
 use super::records::Records;
-use crate::base::tunable::Tunable;
 use crate::proto::Version;
 use crate::proto::{Put, Record, etcdserverpb as pb};
 use crate::state::error::Error;
 use crate::state::event::{Change, ChangeKind, EventBatch, Revision, SharedBatch};
 use crate::state::lease::{LeaseMove, Leases};
-use crate::state::mvcc::response::{DeferredRange, ResponseMode};
-
-/// The most keys that a transaction's ranges read while it is applied. Larger ranges are deferred.
-/// It is small in tests, so that they exercise both paths.
-pub const INLINE_KEYS_READ_MAX: Tunable<u64> = Tunable::new(1000, 3);
-
-/// The most deferred ranges per transaction. Each pins the nodes that the next write copies, about
-/// 10 kB.
-const DEFERRED_RANGES_MAX: usize = 4096;
 
 /// The working state of one command.
 #[derive(Debug)]
@@ -42,10 +32,6 @@ pub struct WriteTxn<'a> {
     moves: Vec<LeaseMove>,
     bytes: ByteDelta,
     operations: OpCounts,
-    response_mode: ResponseMode,
-    keys_read: u64,
-    /// Ranges to read after the command is applied, or `None` once there were too many.
-    deferred: Option<Vec<DeferredRange>>,
 }
 
 /// The operations that a command executed, including those in transactions. As in etcd's `mvcc`, a
@@ -96,28 +82,19 @@ impl<'a> WriteTxn<'a> {
         compact_revision: i64,
         leases: Option<&'a RwLock<Leases>>,
     ) -> Self {
-        let (changes, moves, bytes, operations, keys_read) = Default::default();
-        let (response_mode, budget, deferred) = (ResponseMode::Full, None, Some(Vec::new()));
+        let (changes, moves, bytes, operations) = Default::default();
         Self {
             index,
             records,
             base_revision,
             compact_revision,
             leases,
-            budget,
+            budget: None,
             changes,
             moves,
             bytes,
             operations,
-            response_mode,
-            keys_read,
-            deferred,
         }
-    }
-
-    /// Sets how much of the response is built. The default is [`ResponseMode::Full`].
-    pub fn set_response_mode(&mut self, response_mode: ResponseMode) {
-        self.response_mode = response_mode;
     }
 
     /// Sets the budget of a read-only transaction.
@@ -138,60 +115,15 @@ impl<'a> WriteTxn<'a> {
         self.base_revision + i64::from(!self.changes.is_empty())
     }
 
-    /// Returns a reader that sees the transaction's own writes.
+    /// Returns a reader that sees the transaction's own writes in the index, but not their records.
     pub fn reader(&self) -> Reader<'_> {
         let (revision, compact_revision) = (self.revision(), self.compact_revision);
-        Reader {
-            index: self.index,
-            records: self.records,
-            pending: &self.changes,
-            revision,
-            compact_revision,
-            budget: self.budget,
-        }
+        Reader { index: self.index, records: self.records, revision, compact_revision, budget: self.budget }
     }
 
-    /// Executes a range request. Returns an empty placeholder if the response mode skips or defers
-    /// the read.
-    ///
-    /// # Errors
-    /// [`Error::Compacted`] or [`Error::FutureRevision`].
-    pub fn range(&mut self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
+    /// Counts a range operation.
+    pub fn count_range_op(&mut self) {
         self.operations.ranges += 1;
-        let reader = self.reader();
-        if self.response_mode == ResponseMode::StatusOnly {
-            return reader.resolve_revision(request.revision).map(|_| pb::RangeResponse::default());
-        }
-        if self.response_mode == ResponseMode::Full {
-            return reader.range(request);
-        }
-        let keys = reader.estimate_keys_read(request);
-        let keys_read = self.keys_read.saturating_add(keys);
-        // Never defer a single key, because reading it is cheaper than pinning the index.
-        let may_block = request.sort_target == pb::range_request::SortTarget::Value as i32;
-        if keys <= 1 || keys_read <= INLINE_KEYS_READ_MAX.get() && !may_block {
-            let response = reader.range(request);
-            self.keys_read = keys_read;
-            return response;
-        }
-        reader.resolve_revision(request.revision)?;
-        let range = DeferredRange {
-            ordinal: self.operations.ranges,
-            request: request.clone(),
-            revision: reader.revision,
-            index: self.index.clone(),
-            compact_revision: self.compact_revision,
-        };
-        match &mut self.deferred {
-            Some(deferred) if deferred.len() < DEFERRED_RANGES_MAX => deferred.push(range),
-            deferred => *deferred = None,
-        }
-        Ok(pb::RangeResponse::default())
-    }
-
-    /// Takes the deferred ranges. Returns `None` if there were too many.
-    pub fn take_deferred(&mut self) -> Option<Vec<DeferredRange>> {
-        self.deferred.replace(Vec::new())
     }
 
     /// Validates a put without executing it.
@@ -212,7 +144,7 @@ impl<'a> WriteTxn<'a> {
     /// Writes a key. The request must have passed [`WriteTxn::check_put`]. If the key has been
     /// deleted since that check, `ignore_value` and `ignore_lease` leave the value and the lease
     /// empty.
-    pub fn put(&mut self, request: &pb::PutRequest) -> pb::PutResponse {
+    pub fn put(&mut self, request: &pb::PutRequest) {
         self.operations.puts += 1;
         let revision = self.next_revision();
         let mut previous = None;
@@ -250,31 +182,17 @@ impl<'a> WriteTxn<'a> {
         } else {
             self.bytes.keys += request.key.len() as i64;
         }
-        let prev_kv = previous.clone().filter(|_| request.prev_kv);
         if self.changes.is_empty() {
             // Most commands are a single put, and the history retains their batch, so avoid spare
             // capacity.
             self.changes.reserve_exact(1);
         }
         self.changes.push(Change { kind: ChangeKind::Put, record, previous });
-        pb::PutResponse { header: None, prev_kv }
     }
 
-    /// Executes a delete request and builds its response.
-    pub fn delete_range(&mut self, request: &pb::DeleteRangeRequest) -> pb::DeleteRangeResponse {
+    /// Deletes every key in `range`, in key order, and returns their number.
+    pub fn delete(&mut self, range: KeyRange<'_>) -> u64 {
         let first = self.changes.len();
-        self.delete(KeyRange::new(&request.key, &request.range_end));
-        let deleted = &self.changes[first..];
-        let prev_kvs = if request.prev_kv && self.response_mode != ResponseMode::StatusOnly {
-            deleted.iter().filter_map(|change| change.previous.clone()).collect()
-        } else {
-            Vec::new()
-        };
-        pb::DeleteRangeResponse { header: None, deleted: deleted.len() as i64, prev_kvs }
-    }
-
-    /// Deletes every key in `range`, in key order.
-    pub fn delete(&mut self, range: KeyRange<'_>) {
         self.operations.deletes += 1;
         let Self { index, records, changes, moves, bytes, base_revision, .. } = self;
         index.delete_range(range, |entry| {
@@ -291,9 +209,11 @@ impl<'a> WriteTxn<'a> {
             changes.push(Change { kind: ChangeKind::Delete, record: record.clone(), previous: Some(previous) });
             Version::of(revision, true, &record)
         });
+        (self.changes.len() - first) as u64
     }
 
-    fn next_revision(&self) -> Revision {
+    /// Returns the revision of the next change.
+    pub fn next_revision(&self) -> Revision {
         Revision { main: self.base_revision + 1, sub: self.changes.len() as i64 }
     }
 

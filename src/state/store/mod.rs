@@ -413,7 +413,6 @@ impl StoreData {
         Reader {
             index: &self.index,
             records: &self.records,
-            pending: &[],
             revision: self.revision,
             compact_revision: self.compact_revision,
             budget: None,

@@ -94,31 +94,22 @@ fn comparison_cost_grows_with_operand_and_value_size() {
     assert!(cost(1_000_000) < 2 * cost(10_000), "{}: the stored values bound the cost", cost(1_000_000));
 }
 
-/// Reads must count, because thousands of transactions are applied without yielding the thread.
 #[test]
-fn txn_cost_includes_reads() {
+fn ranges_of_a_txn_are_read_after_it_is_applied() {
     let store = Store::new();
     for key in ["a", "b", "c", "d"] {
         apply_ok(&store, &put(key, ""));
     }
     let range_op = |request| pb::RequestOp { request: Some(Request::RequestRange(request)) };
-    // Reading sixteen keys costs as much as writing one.
     let compare = vec![pb::Compare { key: "a".into(), ..Default::default() }; 13];
     let cost = |request| {
         let (compare, success) = (compare.clone(), vec![range_op(request)]);
         store.estimate_cost(&Command::Txn(pb::TxnRequest { compare, success, ..Default::default() }))
     };
-    assert_eq!(cost(range("a", "d")), cost(range("a", "")) + 1);
-    let is_deferred = |request| {
-        let (applied, _) = store.apply_with_mode(&txn(vec![range_op(request)]), crate::state::ResponseMode::Deferred);
-        matches!(applied.response, Ok(Response::DeferredTxn(_)))
-    };
-    let sorted = |key, range_end| pb::RangeRequest {
-        sort_target: pb::range_request::SortTarget::Mod.into(),
-        ..range(key, range_end)
-    };
-    assert!(!is_deferred(range("a", "d")) && !is_deferred(sorted("a", "b")));
-    assert!(is_deferred(sorted("a", "d")), "sorting costs more than scanning");
+    assert_eq!(cost(range("a", "d")), cost(range("a", "")));
+    let (applied, _) =
+        store.apply_with_mode(&txn(vec![range_op(range("a", "d"))]), crate::state::ResponseMode::Deferred);
+    assert!(matches!(applied.response, Ok(Response::Deferred(_))));
 }
 
 fn alarm(action: pb::alarm_request::AlarmAction, alarm: pb::AlarmType) -> Command {
@@ -603,7 +594,7 @@ fn flush_handles_a_revision_that_spans_list_chunks() {
     let pinned = store.view();
     flush(&store, &store.unflushed(), &DataFiles::in_memory(), 0).unwrap();
     let view = store.view();
-    assert!(view.versions().all(|version| view.records.get(version).is_stored()));
+    assert!(view.versions().all(|version| view.locate(version).is_stored()));
     assert_eq!((store.view().records(), pinned.records()), (before.clone(), before));
 }
 
@@ -682,20 +673,4 @@ fn replace_with_an_older_state_panics() {
     let store = Store::new();
     apply_ok(&store, &put("a", "1"));
     drop(store.replace(Store::new()));
-}
-
-#[test]
-fn deferred_ranges_per_txn_are_bounded() {
-    let store = Store::new();
-    for key in ["a", "b", "c", "d"] {
-        apply_ok(&store, &put(key, "1"));
-    }
-    let all = pb::RequestOp { request: Some(Request::RequestRange(range("a", "e"))) };
-    let ops = (0..5000).flat_map(|n| [all.clone(), op(put(&format!("k{n}"), ""))]).collect();
-    let (applied, _) = store.apply_with_mode(&txn(ops), crate::state::ResponseMode::Deferred);
-    let Ok(Response::DeferredTxn(response)) = applied.response else { panic!("the ranges were not deferred") };
-    let budget = crate::state::ReadBudget::new(u64::MAX);
-    budget.limit_records(1 << 20);
-    drop(response.resolve(Some(&budget)));
-    assert!(budget.exceeded_record_limit());
 }

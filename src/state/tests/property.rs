@@ -317,7 +317,9 @@ impl Harness {
                 range.revision = self.revision_at(percent);
                 let (view, expected) = (self.store.view(), self.model.range(&range));
                 assert_eq!(view.range(&range), expected, "{range:?}");
-                assert_budgeted(|budget| view.range_with_budget(&range, budget) == expected);
+                assert_budgeted(|budget| {
+                    view.range_with_budget(&range, budget, 0).map(|partial| read_lists(&view, partial)) == expected
+                });
             }
             Op::Page(key, end, percent, keys_max, keys_only) => {
                 let at = self.revision_at(percent);
@@ -326,7 +328,9 @@ impl Harness {
             Op::ReadTxn(txn) => {
                 let (view, expected) = (self.store.view(), self.model.txn(&txn));
                 assert_eq!(view.txn(&txn), expected);
-                assert_budgeted(|budget| view.txn_with_budget(&txn, budget) == expected);
+                assert_budgeted(|budget| {
+                    view.txn_with_budget(&txn, budget, 40).map(|partial| read_lists(&view, partial)) == expected
+                });
             }
             Op::Pin => self.pins.push((self.store.view(), self.model.clone())),
             Op::Restore => {
@@ -380,8 +384,10 @@ impl Harness {
         let (other_result, other_effects) = self.uncompacted.apply_with_mode(command, mode);
         assert_eq!(other_result.revision, expected.revision);
         match other_result.response {
-            Ok(Response::DeferredTxn(response)) => {
-                assert_eq!(Ok(Response::Txn(response.resolve(None))), expected.response)
+            Ok(Response::Deferred(deferred)) => {
+                let view = self.uncompacted.held_view(&deferred.hold).unwrap();
+                let partial = view.find(&deferred.reads, None, 0).unwrap().fill(deferred.response);
+                assert_eq!(Ok(read_lists(&view, partial)), expected.response)
             }
             response if mode == ResponseMode::Deferred => assert_eq!(response, expected.response),
             response => assert_eq!(response.err(), expected.response.err()),
@@ -414,7 +420,7 @@ impl Harness {
         let mut next = Some(key.clone());
         while let Some(from) = next {
             let request = pb::RangeRequest { key: from, ..all.clone() };
-            match view.page(&request, keys_max, 300, None) {
+            match view.page(&request, keys_max, 300) {
                 Ok(page) => {
                     assert!(page.records.len() <= keys_max);
                     assert!(!page.records.is_empty() || page.next.is_none());
@@ -633,6 +639,30 @@ fn assert_budgeted(is_correct: impl Fn(&ReadBudget) -> bool) {
         let is_correct = is_correct(&budget);
         assert!(if budget.is_exhausted() { steps < 1_000_000 } else { is_correct }, "{steps} steps");
     }
+}
+
+/// Completes a response in the smallest steps, and loses the sort result after every other step.
+fn read_lists<M: crate::proto::HasRecords>(view: &View, partial: crate::state::Partial<M>) -> M {
+    let crate::state::Partial { mut message, mut lists } = partial;
+    let mut number = 0;
+    message.for_each_field(&mut |field| {
+        if let Some((_, list)) = lists.iter_mut().find(|(other, _)| *other == number) {
+            let mut records = Vec::new();
+            while list.cursor.remaining() > 0 {
+                list.cursor.sort(view, &ReadBudget::new(u64::MAX).allow_blocking());
+                let page = list.cursor.next_page(view, 1, &ReadBudget::new(2));
+                records.extend(page.iter().map(|(_, record)| record.must_load()));
+                if records.len() % 2 == 1 {
+                    list.cursor.take_window();
+                }
+            }
+            let bytes: usize = records.iter().map(|record| crate::proto::txn::len_with_header(record.size())).sum();
+            assert_eq!(bytes, list.bytes);
+            field.set(records);
+        }
+        number += 1;
+    });
+    message
 }
 
 fn assert_batch(batch: &EventBatch, expected: &[ModelEvent]) {

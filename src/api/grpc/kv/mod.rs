@@ -2,43 +2,35 @@
 //!
 //! A linearizable read waits for the read barrier (ReadIndex, Raft thesis §6.4) and then takes the
 //! latest view. A serializable read skips the barrier. No lock is held across an await: a view is
-//! immutable and shares its memory with the store. Responses may refer to records in
-//! data files, which `middleware::response_body` loads.
+//! immutable and shares its memory with the store. A large response is a [`Reply`] with cursors,
+//! whose records are read as it is sent.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use pb::request_op::Request as Op;
 use pb::response_op::Response as OpResponse;
-use tonic::{Request, Response, Status};
 
 use super::authn::{Authenticator, Credentials};
 use super::limits::quota::{self, Quota};
 use super::limits::response_budget::ResponseBudget;
-use super::service_impl::service_impl;
 use super::{Error, Limits, header, validate};
-use crate::base::blocking::Pool;
 use crate::metrics::Op as Kind;
-use crate::proto::{etcdserverpb as pb, load_response};
+use crate::proto::etcdserverpb as pb;
 use crate::raft::{self, Node};
-use crate::state::{self, ApplyResult, Command, ReadBudget, Response as StateResponse, Store, View, WaiterToken};
+use crate::state::mvcc::range;
+use crate::state::{ApplyResult, Command, Response as StateResponse, Store, View};
 
+mod list;
+mod reads;
+mod reply;
+#[cfg(test)]
+mod reply_tests;
 mod stream;
 
+use reads::{ReadContext, inline_budget};
+pub use reply::{Encoding, KvResponse, Reply};
 pub use stream::RangeStream;
-
-/// [`ReadBudget`] for a read on the I/O thread, where it delays other requests: about 0.5 ms, or
-/// 10,000 keys. A read that exceeds it is restarted on the blocking pool.
-const INLINE_STEPS: u64 = 11_000;
-/// Replaces [`INLINE_STEPS`] while the response budget is exhausted, so that larger reads wait.
-const THROTTLED_STEPS: u64 = 1_000;
-/// Threads per read pool.
-const READ_THREADS: usize = 4;
-const QUEUED_READS_MAX: usize = 4096;
-
-/// Floor of the limit on records returned by one transaction. In a large store, the limit is twice
-/// the number of keys.
-const TXN_RECORDS_MIN: u64 = 1 << 20;
 
 /// etcd's `KV` service.
 #[derive(Clone)]
@@ -47,23 +39,15 @@ pub struct Kv {
     access: Arc<Authenticator>,
     quota: Arc<Quota>,
     limits: Limits,
-    reads: Pool,
-    /// Runs `RangeStream` reads, which hold little memory and so bypass the response budget.
-    stream_reads: Pool,
-    /// Completes the responses of applied transactions. Its queue is unbounded, because they can no
-    /// longer be rejected.
-    deferred_reads: Pool,
-    response_budget: ResponseBudget,
+    reads: Arc<ReadContext>,
 }
 
 impl Kv {
     /// Creates the service and its read pools.
     pub fn new(access: Arc<Authenticator>, quota: Arc<Quota>, limits: Limits, response_budget: ResponseBudget) -> Self {
         let node = access.node().clone();
-        let [reads, stream_reads] = [(); 2].map(|()| Pool::new(READ_THREADS, QUEUED_READS_MAX));
-
-        let deferred_reads = Pool::new(READ_THREADS, u32::MAX as usize);
-        Self { node, access, quota, limits, reads, stream_reads, deferred_reads, response_budget }
+        let reads = ReadContext::new(node.store().clone(), response_budget);
+        Self { node, access, quota, limits, reads }
     }
 
     /// Returns the handle that authenticates and authorizes requests.
@@ -80,7 +64,7 @@ impl Kv {
         &self,
         credentials: &Credentials,
         request: &pb::RangeRequest,
-    ) -> Result<pb::RangeResponse, Error> {
+    ) -> Result<Reply<pb::RangeResponse>, Error> {
         validate::range(request)?;
         let meter = self.node.meter();
         let started = meter.clock.now();
@@ -93,7 +77,8 @@ impl Kv {
         }
         let elapsed = finished.saturating_sub(started);
         server.request_duration_seconds.observe(Kind::Range, result.is_ok(), elapsed);
-        meter.record_range(elapsed, request, result.as_ref().ok());
+        let size = |reply: &Reply<pb::RangeResponse>| (reply.message.kvs.len() + reply.unread_records(), reply.bytes());
+        meter.record_range(elapsed, request, || result.as_ref().map_or((0, 0), size));
         result
     }
 
@@ -104,7 +89,7 @@ impl Kv {
         credentials: &Credentials,
         request: &pb::RangeRequest,
         scan_started: &mut Option<Duration>,
-    ) -> Result<pb::RangeResponse, Error> {
+    ) -> Result<Reply<pb::RangeResponse>, Error> {
         if !request.serializable && crate::autopilot::rejects_clients(&self.node) {
             return Err(Error::Learner);
         }
@@ -113,21 +98,23 @@ impl Kv {
         // permission was revoked.
         let caller = self.access.require_read(credentials, |guard| guard.check_range(request)).await?;
         *scan_started = Some(self.node.meter().clock.now());
-        let budget = self.inline_budget();
-        let result = view.range_with_budget(request, &budget);
-        let (revision, result) = if budget.is_exhausted() {
-            let (store, request) = (self.node.store().clone(), request.clone());
-            let read = move |view: &View, budget: &ReadBudget| {
-                store.authorize_with(caller.as_ref(), |guard| guard.check_range(&request))?;
-                view.range_with_budget(&request, budget)
-            };
+        let budget = inline_budget();
+        let result = view.range_with_budget(request, &budget, self.reads.response_budget.frame_bytes());
+        let (revision, mut response) = if budget.is_exhausted() {
+            drop((view, result));
+            let is_sorted = range::is_sorted(request);
+            let request = request.clone();
+            let read = self.reads.offload_new(is_sorted, move |context, view, budget| {
+                context.store.authorize_with(caller.as_ref(), |guard| guard.check_range(&request))?;
+                let partial = view.range_with_budget(&request, budget, context.response_budget.frame_bytes())?;
+                Ok((view.revision(), Reply::from_view(partial, context, view)))
+            });
             // Boxed so that this rare path does not enlarge every read's future.
-            Box::pin(self.offload_read(view, read)).await?
+            Box::pin(read).await?
         } else {
-            (view.revision(), result)
+            (view.revision(), Reply::from_view(result?, &self.reads, &view))
         };
-        let mut response = result?;
-        response.header = header::at(&self.node, revision);
+        response.message.header = header::at(&self.node, revision);
         Ok(response)
     }
 
@@ -150,7 +137,7 @@ impl Kv {
             store.authorize_with(caller.as_ref(), |guard| guard.check_range(request))
         };
         let header = move |revision| node.header(revision);
-        RangeStream::start(self.node.store(), &self.stream_reads, permit, header, request).await
+        RangeStream::start(&self.reads, permit, header, request).await
     }
 
     /// Writes one key.
@@ -158,14 +145,22 @@ impl Kv {
     /// # Errors
     /// Fails if the request is invalid, exceeds the quota, is rejected by the state machine or is
     /// not committed in time.
-    pub async fn put(&self, credentials: &Credentials, request: pb::PutRequest) -> Result<pb::PutResponse, Error> {
+    pub async fn put(
+        &self,
+        credentials: &Credentials,
+        request: pb::PutRequest,
+    ) -> Result<Reply<pb::PutResponse>, Error> {
         let _permit = self.quota.admit(quota::put_cost(&request)).await?;
         validate::put(&request)?;
         validate::size(&request, &self.limits)?;
         let ApplyResult { revision, response } = self.access.propose(credentials, Command::Put(request)).await?;
-        let StateResponse::Put(mut response) = response? else { unreachable!("Put yields a PutResponse") };
+        let extract = |response| match response {
+            StateResponse::Put(response) => response,
+            _ => unreachable!("Put yields a PutResponse"),
+        };
+        let mut response = Reply::from_applied(response?, &self.reads, extract).await?;
         self.inject_lost_response(|| true)?;
-        response.header = header::at(&self.node, revision);
+        response.message.header = header::at(&self.node, revision);
         Ok(response)
     }
 
@@ -178,16 +173,18 @@ impl Kv {
         &self,
         credentials: &Credentials,
         request: pb::DeleteRangeRequest,
-    ) -> Result<pb::DeleteRangeResponse, Error> {
+    ) -> Result<Reply<pb::DeleteRangeResponse>, Error> {
         validate::delete_range(&request)?;
         validate::size(&request, &self.limits)?;
         let ApplyResult { revision, response } =
             self.access.propose(credentials, Command::DeleteRange(request)).await?;
-        let StateResponse::DeleteRange(mut response) = response? else {
-            unreachable!("DeleteRange yields a DeleteRangeResponse")
+        let extract = |response| match response {
+            StateResponse::DeleteRange(response) => response,
+            _ => unreachable!("DeleteRange yields a DeleteRangeResponse"),
         };
+        let mut response = Reply::from_applied(response?, &self.reads, extract).await?;
         self.inject_lost_response(|| true)?;
-        response.header = header::at(&self.node, revision);
+        response.message.header = header::at(&self.node, revision);
         Ok(response)
     }
 
@@ -197,7 +194,11 @@ impl Kv {
     /// # Errors
     /// Fails if the request is invalid, exceeds the quota, is rejected by the state machine or is
     /// not committed in time.
-    pub async fn txn(&self, credentials: &Credentials, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
+    pub async fn txn(
+        &self,
+        credentials: &Credentials,
+        request: pb::TxnRequest,
+    ) -> Result<Reply<pb::TxnResponse>, Error> {
         let _permit = self.quota.admit(quota::txn_cost(&request)).await?;
         match validate::txn(&request, &self.limits) {
             // etcd's check misses a deletion without an upper bound, so a source's revision can
@@ -212,24 +213,22 @@ impl Kv {
                 .access
                 .authorize(credentials, |store, caller| store.authorize_txn(caller, &request).map_err(to_rpc_error))
                 .await?;
-            let budget = self.inline_budget();
-            let result = view.txn_with_budget(&request, &budget);
-            let (revision, result) = if budget.is_exhausted() {
-                let store = self.node.store().clone();
-                let read = move |view: &View, budget: &ReadBudget| {
-                    store.authorize_txn(caller.as_ref(), &request)?;
-                    budget.limit_records(records_max(&store));
-                    let result = view.txn_with_budget(&request, budget);
-                    if budget.exceeded_record_limit() { Err(state::Error::ResponseTooLarge) } else { result }
-                };
-                Box::pin(self.offload_read(view, read)).await?
+            let budget = inline_budget();
+            let result = view.txn_with_budget(&request, &budget, self.reads.response_budget.frame_bytes());
+            let (revision, response) = if budget.is_exhausted() {
+                drop((view, result));
+                let read = self.reads.offload_new(has_sorted_range(&request), move |context, view, budget| {
+                    context.store.authorize_txn(caller.as_ref(), &request)?;
+                    let partial = view.txn_with_budget(&request, budget, context.response_budget.frame_bytes())?;
+                    Ok((view.revision(), Reply::from_view(partial, context, view)))
+                });
+                Box::pin(read).await?
             } else {
-                (view.revision(), result)
+                (view.revision(), Reply::from_view(result?, &self.reads, &view))
             };
-            let response = result?;
             let mvcc = &self.node.meter().metrics.mvcc;
-            mvcc.range.inc_by(response.responses.len() as u64);
-            mvcc.txn.inc_by(u64::from(response.responses.len() > 1));
+            mvcc.range.inc_by(response.message.responses.len() as u64);
+            mvcc.txn.inc_by(u64::from(response.message.responses.len() > 1));
             (revision, response)
         } else {
             // A replicated put of the largest size has grown by its transaction. The limit on gRPC
@@ -237,29 +236,16 @@ impl Kv {
             if !credentials.is_replicator() {
                 validate::size(&request, &self.limits)?;
             }
-            // Compute the limit first, because the transaction may delete the keys that it reads.
-            let records_max = records_max(self.node.store());
             let ApplyResult { revision, response } = self.access.propose(credentials, Command::Txn(request)).await?;
-            let response = match response? {
+            let extract = |response| match response {
                 StateResponse::Txn(response) => response,
-                StateResponse::DeferredTxn(deferred) => {
-                    let cancel_guard = Arc::new(WaiterToken);
-                    let budget = ReadBudget::until_cancelled(&cancel_guard);
-                    budget.limit_records(records_max);
-                    let read = move || {
-                        let result = deferred.resolve(Some(&budget));
-                        // The transaction stays applied, as it does when a response exceeds gRPC's
-                        // size limit.
-                        if budget.exceeded_record_limit() { Err(state::Error::ResponseTooLarge) } else { Ok(result) }
-                    };
-                    self.deferred_reads.run(read).await??
-                }
                 _ => unreachable!("Txn yields a TxnResponse"),
             };
-            self.inject_lost_response(|| has_written(&response))?;
+            let response = Reply::from_applied(response?, &self.reads, extract).await?;
+            self.inject_lost_response(|| has_written(&response.message))?;
             (revision, response)
         };
-        response.header = header::at(&self.node, revision);
+        response.message.header = header::at(&self.node, revision);
         Ok(response)
     }
 
@@ -291,35 +277,6 @@ impl Kv {
         if is_lost { Err(raft::Error::Timeout.into()) } else { Ok(()) }
     }
 
-    /// Returns the budget for a read on the current thread.
-    fn inline_budget(&self) -> ReadBudget {
-        ReadBudget::new(if self.response_budget.is_full() { THROTTLED_STEPS } else { INLINE_STEPS })
-    }
-
-    /// Runs `read` on a blocking pool and returns the revision that it saw, with its result.
-    ///
-    /// The view is taken when the job starts, so a queued read pins no memory, and is at least as
-    /// new as `stale_view`. It waits for capacity in the response budget. Dropping the future cancels
-    /// the read by exhausting its budget.
-    async fn offload_read<T: Send + 'static>(
-        &self,
-        stale_view: View,
-        read: impl FnOnce(&View, &ReadBudget) -> T + Send + 'static,
-    ) -> Result<(i64, T), Error> {
-        drop(stale_view);
-        let store = self.node.store().clone();
-        let cancel_guard = Arc::new(WaiterToken);
-        let budget = ReadBudget::until_cancelled(&cancel_guard);
-        let read = move || {
-            let view = store.view();
-            (view.revision(), read(&view, &budget))
-        };
-
-        // Check for capacity at the front of the queue. Otherwise a burst of reads would all pass
-        // before any of them was charged.
-        Ok(self.reads.run_after(self.response_budget.wait_for_capacity(), read).await?)
-    }
-
     async fn view(&self, serializable: bool) -> Result<View, raft::Error> {
         if !serializable {
             self.node.read_barrier().await?;
@@ -329,8 +286,9 @@ impl Kv {
     }
 }
 
-fn records_max(store: &Store) -> u64 {
-    TXN_RECORDS_MIN.max(2 * store.sizes().keys)
+fn has_sorted_range(request: &pb::TxnRequest) -> bool {
+    let mut ops = request.success.iter().chain(&request.failure);
+    ops.any(|op| matches!(&op.request, Some(Op::RequestRange(request)) if range::is_sorted(request)))
 }
 
 /// Returns `Some(serializable)` if the transaction's operations are all ranges, and `None` if it
@@ -357,49 +315,6 @@ fn has_written(txn: &pb::TxnResponse) -> bool {
         Some(OpResponse::ResponseRange(_)) | None => false,
     })
 }
-
-service_impl!(
-    /// The RPCs of `etcdserverpb.KV`.
-    impl pb::kv_server::Kv for Kv {
-        type RangeStreamStream = RangeStream;
-
-        async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
-            let credentials = Credentials::from(&request);
-            load_response(Self::range(self, &credentials, &request.into_inner()).await?).await.map(Response::new)
-        }
-
-        async fn range_stream(&self, request: Request<pb::RangeRequest>) -> Result<Response<RangeStream>, Status> {
-            let credentials = Credentials::from(&request);
-            Ok(Response::new(Self::range_stream(self, &credentials, request.into_inner()).await?))
-        }
-
-        async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
-            let credentials = Credentials::from(&request);
-            load_response(Self::put(self, &credentials, request.into_inner()).await?).await.map(Response::new)
-        }
-
-        async fn delete_range(
-            &self,
-            request: Request<pb::DeleteRangeRequest>,
-        ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
-            let credentials = Credentials::from(&request);
-            load_response(Self::delete_range(self, &credentials, request.into_inner()).await?).await.map(Response::new)
-        }
-
-        async fn txn(&self, request: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
-            let credentials = Credentials::from(&request);
-            load_response(Self::txn(self, &credentials, request.into_inner()).await?).await.map(Response::new)
-        }
-
-        async fn compact(
-            &self,
-            request: Request<pb::CompactionRequest>,
-        ) -> Result<Response<pb::CompactionResponse>, Status> {
-            let credentials = Credentials::from(&request);
-            Ok(Response::new(Self::compact(self, &credentials, request.into_inner()).await?))
-        }
-    }
-);
 
 #[cfg(test)]
 mod tests {

@@ -13,8 +13,7 @@
 //! counts only partial messages.
 //!
 //! Responses have their own limit, [`ResponseBudget`], so that unread responses cannot block writes
-//! either. It is reached through this budget because every call needs both, and cloning a second
-//! shared `Arc` costs more than the accounting does.
+//! either. Listeners and the gateway reach it through this budget.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -219,11 +218,6 @@ pub struct BudgetedBody<B> {
 }
 
 impl<B> BudgetedBody<B> {
-    /// Returns the budget for responses.
-    pub fn response_budget(&self) -> &ResponseBudget {
-        self.budget.response_budget()
-    }
-
     /// Charges the bytes received so far and polls for rejection.
     fn poll_rejected(&mut self, is_complete: bool, cx: &Context<'_>) -> Poll<()> {
         let reservation = self.reservation.get_or_insert_with(|| self.budget.reserve());

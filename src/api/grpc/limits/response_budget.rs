@@ -1,14 +1,21 @@
 //! Limits the memory held by unsent responses, across all connections.
 //!
-//! The budget counts encoded bytes waiting to be sent and the record handles of large responses;
-//! the records themselves belong to the store. Over the limit, large reads wait for other responses
-//! to drain. Small reads, writes, lease calls and health checks never wait. `slow_client` aborts
-//! responses that are not being read, which bounds the wait.
+//! The budget counts the frames that wait to be sent. No read waits for it. Over the limit, responses
+//! use small frames instead, and `net::send_limit` allows each stream only one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use bytes::Bytes;
 use tokio::sync::Notify;
+
+use super::response_cache::ResponseCache;
+use crate::base::memory_budget;
+
+/// The records that a response encodes at once.
+const FRAME_BYTES: usize = 64 << 10;
+/// Replaces [`FRAME_BYTES`] while the budget is exhausted.
+const SMALL_FRAME_BYTES: usize = 8 << 10;
 
 /// Memory budget for responses. Clones share state.
 #[derive(Clone, Debug)]
@@ -20,6 +27,18 @@ struct Shared {
     bytes: AtomicUsize,
     /// Notified whenever `bytes` falls below `bytes_max`.
     below_limit: Notify,
+    cache: ResponseCache,
+}
+
+struct ChargedBytes {
+    bytes: Bytes,
+    _charge: Charge,
+}
+
+impl AsRef<[u8]> for ChargedBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
 }
 
 /// One response's share of the budget, released on drop.
@@ -32,7 +51,8 @@ pub struct Charge {
 impl ResponseBudget {
     /// Creates a budget of `bytes_max`.
     pub fn new(bytes_max: usize) -> Self {
-        Self(Arc::new(Shared { bytes_max, bytes: AtomicUsize::new(0), below_limit: Notify::new() }))
+        let cache = ResponseCache::new(memory_budget::RESPONSE_CACHE.bytes());
+        Self(Arc::new(Shared { bytes_max, bytes: AtomicUsize::new(0), below_limit: Notify::new(), cache }))
     }
 
     /// Charges `bytes`, even if that exceeds the limit.
@@ -46,7 +66,29 @@ impl ResponseBudget {
         self.0.bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns true if large reads must wait.
+    /// Charges `bytes` until the result and all its slices are dropped. A connection charges the frames
+    /// that reach it, so this is for those that may wait on the way there.
+    pub fn attach_charge(&self, bytes: Bytes) -> Bytes {
+        Bytes::from_owner(ChargedBytes { _charge: self.charge(bytes.len()), bytes })
+    }
+
+    /// Returns the cache for what responses keep between two frames.
+    pub fn cache(&self) -> &ResponseCache {
+        &self.0.cache
+    }
+
+    /// Returns the size up to which a response should encode records at once.
+    pub fn frame_bytes(&self) -> usize {
+        if self.is_full() { SMALL_FRAME_BYTES } else { FRAME_BYTES }
+    }
+
+    /// Returns true if a frame of `bytes` is affordable, although it exceeds [`Self::frame_bytes`]. Such
+    /// frames get half of the budget, so that a few of them cannot shrink everybody else's.
+    pub fn has_room_for(&self, bytes: usize) -> bool {
+        self.bytes().saturating_add(bytes) <= self.0.bytes_max / 2
+    }
+
+    /// Returns true if the budget is exhausted.
     pub fn is_full(&self) -> bool {
         self.bytes() >= self.0.bytes_max
     }
@@ -78,11 +120,7 @@ impl Drop for Charge {
 mod tests {
     use std::time::Duration;
 
-    use futures_util::StreamExt;
-    use futures_util::stream::FuturesUnordered;
-
     use super::*;
-    use crate::base::blocking::Pool;
 
     #[tokio::test]
     async fn releasing_a_charge_wakes_waiters() {
@@ -99,19 +137,5 @@ mod tests {
         waiting.await.unwrap();
         drop(second);
         assert!(!budget.is_full());
-    }
-
-    #[tokio::test]
-    async fn burst_of_reads_does_not_overshoot_the_budget() {
-        let (budget, pool) = (ResponseBudget::new(100), Pool::new(1, 10));
-        let read = async || {
-            pool.run_after(budget.wait_for_capacity(), || ()).await.unwrap();
-            budget.charge(100)
-        };
-        let mut reads: FuturesUnordered<_> = (0..3).map(|_| read()).collect();
-        let first = reads.next().await;
-        assert!(tokio::time::timeout(Duration::from_millis(20), reads.next()).await.is_err());
-        drop(first);
-        assert!(reads.next().await.is_some());
     }
 }

@@ -16,14 +16,15 @@ use self::watch_queue::WatchSender;
 use super::Services;
 use crate::api::grpc;
 use crate::api::grpc::authn::Credentials;
+use crate::api::grpc::kv::KvResponse;
 use crate::api::grpc::limits::request_budget::Reservation;
 use crate::api::grpc::limits::request_size::too_large_message;
 use crate::api::middleware::audit::ResponseTap;
 use crate::api::middleware::headers::GrpcHeaders;
 use crate::api::middleware::slow_log::RequestStats;
-use crate::api::services::call::{Call, request_stats};
+use crate::api::services::call::Call;
 use crate::api::services::client::{ClientServices, WATCH};
-use crate::proto::{etcdserverpb as pb, load_response};
+use crate::proto::etcdserverpb as pb;
 use crate::raft;
 use crate::watch::StreamOptions;
 
@@ -31,7 +32,7 @@ use crate::watch::StreamOptions;
 pub trait Unary: Message + Sized + 'static {
     /// The gRPC method.
     const PATH: &'static str;
-    /// The response, without references to data files.
+    /// The response, with all its records.
     type Response: Message + Default + 'static;
 
     /// Calls the service.
@@ -61,7 +62,7 @@ macro_rules! unary {
 
             async fn handle(&self, backend: &Backend, credentials: &Credentials) -> Result<Self::Response, Status> {
                 let response = backend.0.$service.$method(credentials, $pass(self)).await?;
-                $(let response = $load(response).await?;)?
+                $(let response = response.$load().await?;)?
                 Ok(response)
             }
 
@@ -70,22 +71,28 @@ macro_rules! unary {
             }
 
             $(fn stats(&self, response: Option<&Self::Response>) -> Option<RequestStats> {
-                Some($stats(self.encode_to_vec().into(), response))
+                Some($stats(self, response))
             })?
         }
     )*};
 }
 
 unary! {
-    "KV/Range": RangeRequest -> RangeResponse = kv_direct.range(std::convert::identity), load_response, request_stats;
-    "KV/Put": PutRequest -> PutResponse = kv_direct.put(Clone::clone), load_response, request_stats;
+    "KV/Range": RangeRequest -> RangeResponse = kv.range(std::convert::identity), load, request_stats;
+    "KV/Put": PutRequest -> PutResponse = kv.put(Clone::clone), load, request_stats;
     "KV/DeleteRange": DeleteRangeRequest -> DeleteRangeResponse
-        = kv_direct.delete_range(Clone::clone), load_response, request_stats;
-    "KV/Txn": TxnRequest -> TxnResponse = kv_direct.txn(Clone::clone), load_response, request_stats;
-    "KV/Compact": CompactionRequest -> CompactionResponse = kv_direct.compact(Clone::clone);
+        = kv.delete_range(Clone::clone), load, request_stats;
+    "KV/Txn": TxnRequest -> TxnResponse = kv.txn(Clone::clone), load, request_stats;
+    "KV/Compact": CompactionRequest -> CompactionResponse = kv.compact(Clone::clone);
     "Lease/LeaseGrant": LeaseGrantRequest -> LeaseGrantResponse = lease_direct.grant(Clone::clone);
     "Lease/LeaseRevoke": LeaseRevokeRequest -> LeaseRevokeResponse = lease_direct.revoke(Clone::clone);
     "Lease/LeaseKeepAlive": LeaseKeepAliveRequest -> LeaseKeepAliveResponse = lease_direct.keep_alive(Clone::clone);
+}
+
+fn request_stats(request: &impl Message, response: Option<&impl KvResponse>) -> RequestStats {
+    let (request_count, response_count) = response.map_or((0, 0), KvResponse::counts);
+    let response_bytes = response.map_or(0, Message::encoded_len);
+    RequestStats { request: request.encode_to_vec().into(), request_count, response_count, response_bytes }
 }
 
 /// The services that a direct call uses.

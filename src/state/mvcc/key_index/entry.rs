@@ -12,6 +12,12 @@ impl<'a> Entry<'a> {
         self.leaf.keys.get(self.pos)
     }
 
+    /// Returns the length of the key.
+    #[inline]
+    pub fn key_len(self) -> usize {
+        self.leaf.keys.len_of(self.pos)
+    }
+
     /// Returns the newest version, which may be a tombstone.
     #[inline]
     pub fn newest(self) -> Version {

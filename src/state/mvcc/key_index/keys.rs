@@ -45,6 +45,12 @@ impl Keys {
         [&self.prefix, self.suffixes.get(pos)].concat()
     }
 
+    /// Returns the length of key `pos`.
+    #[inline]
+    pub fn len_of(&self, pos: usize) -> usize {
+        self.prefix.len() + self.suffixes.get(pos).len()
+    }
+
     /// Returns `Ok` with the position of `key`, or `Err` with its insertion point.
     #[inline]
     pub fn find(&self, key: &[u8]) -> Result<usize, usize> {

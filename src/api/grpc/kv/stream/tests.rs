@@ -1,8 +1,13 @@
 //! Tests that `RangeStream` returns the same data as `Range` at the same revision.
 
+use pb::range_request::{SortOrder, SortTarget};
 use tokio_stream::StreamExt;
+use tonic::codec::Codec as _;
 
 use super::*;
+use crate::api::grpc::limits::response_budget::ResponseBudget;
+use crate::api::middleware::response_body::IntoBody;
+use crate::proto::Codec;
 use crate::state::Command;
 
 /// Creates a store with `count` keys, starting at `key-0000`, with values of `value_bytes`.
@@ -31,12 +36,17 @@ fn full_range() -> pb::RangeRequest {
     pb::RangeRequest { key: "key".into(), range_end: "kez".into(), ..Default::default() }
 }
 
-async fn stream(store: &Arc<Store>, request: pb::RangeRequest) -> Result<RangeStream, Error> {
+type Messages = tonic::Streaming<pb::RangeStreamResponse>;
+
+async fn stream(store: &Arc<Store>, request: pb::RangeRequest) -> Result<Messages, Error> {
     let header = |revision| pb::ResponseHeader { revision, ..Default::default() };
-    RangeStream::start(store, &Pool::new(1, 0), |_, _| Ok(()), header, request).await
+    let context = ReadContext::new(store.clone(), ResponseBudget::new(500_000));
+    let body = RangeStream::start(&context, |_, _| Ok(()), header, request).await?.into_body().unwrap();
+    let decoder = Codec::<(), pb::RangeStreamResponse>::default().decoder();
+    Ok(Messages::new_response(decoder, body, http::StatusCode::OK, None, None))
 }
 
-async fn collect(stream: RangeStream) -> Vec<pb::RangeResponse> {
+async fn collect(stream: Messages) -> Vec<pb::RangeResponse> {
     stream.map(|message| message.unwrap().range_response.unwrap()).collect().await
 }
 
@@ -90,10 +100,10 @@ async fn messages_are_split_by_size() {
     let few_large = collect(stream(&store(10, 400_000), full_range()).await.unwrap()).await;
     assert!(few_large.len() >= 5, "{}", few_large.len());
     let many_small = collect(stream(&store(3000, 500), full_range()).await.unwrap()).await;
-    assert_eq!(many_small.len(), 3);
+    assert!((20..30).contains(&many_small.len()), "{}", many_small.len());
     let descending = pb::RangeRequest { sort_order: SortOrder::Descend.into(), ..full_range() };
     let many_small_descending = collect(stream(&store(3000, 500), descending).await.unwrap()).await;
-    assert!(many_small_descending.len() <= 8, "{}", many_small_descending.len());
+    assert_eq!(many_small_descending.len(), many_small.len());
 }
 
 #[tokio::test]
@@ -134,7 +144,7 @@ async fn unreadable_revision_is_rejected_before_streaming() {
 }
 
 #[tokio::test]
-async fn offloaded_read_skips_many_tombstones() {
+async fn stream_skips_many_tombstones() {
     let store = store(30_000, 1);
     let delete = pb::DeleteRangeRequest { key: "key-1".into(), range_end: "key-29999".into(), ..Default::default() };
     // Deleted keys stay in the index and are still visible at earlier revisions.
