@@ -4,7 +4,7 @@
 //! between them, to a backup store. A restore replays entries on top of a base backup. It
 //! reproduces the cluster's exact state, including users, leases and compactions.
 //!
-//! A failing backup does not affect the member. Backups run on low-priority threads and leave the
+//! A failing backup does not affect the member. Backups run on the blocking pool and leave the
 //! disk reserve untouched. A failure is logged once, counted, and retried with backoff. The WAL
 //! does not wait for backups: if entries are purged before their upload, a new base backup closes
 //! the gap.

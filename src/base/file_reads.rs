@@ -3,11 +3,9 @@
 //!
 //! tokio starts a thread for each job unless one is idle, and the allocator keeps about a megabyte
 //! for each. A semaphore would not prevent that, because the task that a result wakes preempts the
-//! low-priority thread before it becomes idle. A few jobs therefore drain a queue instead.
+//! worker's thread before it becomes idle. A few jobs therefore drain a queue instead.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::LazyLock;
-use std::thread::available_parallelism;
 
 use tokio::sync::oneshot;
 
@@ -22,11 +20,12 @@ const THREADS_MAX: u64 = 16;
 
 /// Returns the number of threads that may drain a queue.
 fn workers_max(kind: ReadKind) -> u64 {
-    static CORES: LazyLock<u64> = LazyLock::new(|| available_parallelism().map_or(1, |cores| cores.get() as u64));
+    let cores = blocking::cores() as u64;
     let useful = match kind {
-        ReadKind::Records => THREADS_MAX,
+        // These threads also wait for the disk, but are all busy if the files are cached.
+        ReadKind::Records => THREADS_MAX.min(2 * cores),
         // Decoding history keeps a thread busy, so more of them would only take time from Raft.
-        ReadKind::History => THREADS_MAX.min(*CORES),
+        ReadKind::History => THREADS_MAX.min(cores),
     };
     (memory_budget::limit_bytes() / LIMIT_BYTES_PER_THREAD).clamp(1, useful)
 }
@@ -90,12 +89,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn history_takes_at_most_one_thread_per_core() {
+    async fn cores_limit_the_threads() {
         member_scope::standalone(async {
             memory_budget::set_limit(LIMIT_BYTES_PER_THREAD * THREADS_MAX);
-            let cores = available_parallelism().unwrap().get() as u64;
+            let cores = blocking::cores() as u64;
             assert_eq!(workers_max(ReadKind::History), cores.min(THREADS_MAX));
-            assert_eq!(workers_max(ReadKind::Records), THREADS_MAX);
+            assert_eq!(workers_max(ReadKind::Records), THREADS_MAX.min(2 * cores));
         })
         .await;
     }

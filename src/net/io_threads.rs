@@ -21,7 +21,6 @@ use tokio::sync::{oneshot, watch as channel};
 
 use super::scheduler::{ConnQueue, Scheduler};
 use crate::api::grpc::peer::PeerAuthFlag;
-use crate::base::blocking::{BACKGROUND_NICE, init_blocking_thread, lower_priority};
 use crate::base::clock::Clock;
 use crate::base::member_scope;
 use crate::base::task;
@@ -35,7 +34,7 @@ pub struct IoThreads {
     /// Empty if connections are served on the Raft thread.
     dedicated: Vec<RuntimeThread>,
     handles: Vec<Handle>,
-    /// The low-priority thread for heavy client connections.
+    /// The one thread for heavy client connections.
     offload: Option<RuntimeThread>,
     /// One scheduler for each entry of `handles`.
     schedulers: Vec<Scheduler>,
@@ -117,7 +116,7 @@ impl RuntimeThread {
     /// # Errors
     /// Fails if the thread or the event queue cannot be created.
     pub fn start(name: &str) -> io::Result<Self> {
-        let runtime = Builder::new_current_thread().enable_all().on_thread_start(init_blocking_thread).build()?;
+        let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         let (stop, stopped) = oneshot::channel::<()>();
         let thread = member_scope::spawn_thread(name, move || {
@@ -194,7 +193,6 @@ impl IoThreads {
             handles.push(raft.clone());
         }
         let offload = RuntimeThread::start("io-offload")?;
-        drop(task::spawn_on(offload.handle(), async { lower_priority(BACKGROUND_NICE) }));
         let schedulers = handles.iter().map(|handle| Scheduler::start(handle, offload.handle(), clock)).collect();
         let (next, open_count) = (AtomicUsize::new(0), channel::channel(0).0);
         Ok(Self { dedicated, handles, offload: Some(offload), schedulers, serves_peers: false, next, open_count })
@@ -231,7 +229,7 @@ impl IoThreads {
         &self.handles[self.next_index()]
     }
 
-    /// Returns the runtime for low-priority work that must stay off the Raft thread.
+    /// Returns the runtime for long work that must stay off the Raft thread.
     pub fn offload_handle(&self) -> &Handle {
         self.offload.as_ref().map_or_else(|| self.next_handle(), RuntimeThread::handle)
     }

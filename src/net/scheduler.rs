@@ -29,7 +29,7 @@
 //!
 //! An always-busy thread competes for the CPU with every other busy thread, which delays all its
 //! tasks. While clients keep the thread busy, a connection with many long polls therefore moves to
-//! a lower-priority thread until its load drops. Connections with short calls stay, and so does a
+//! the offload thread until its load drops. Connections with short calls stay, and so does a
 //! client on a mostly idle thread, because a command that changes threads costs a third more.
 //!
 //! # Unauthenticated peer connections
@@ -91,7 +91,7 @@ const THROTTLED_ROUND_MAX: Duration = Duration::from_millis(20);
 #[derive(Clone)]
 pub struct Scheduler {
     primary: Arc<ThreadState>,
-    /// The low-priority thread that runs heavy connections.
+    /// The thread that runs heavy connections.
     offload: Arc<ThreadState>,
 }
 

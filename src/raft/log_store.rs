@@ -144,7 +144,6 @@ impl LogStore {
         let Some((_, takeover)) = self.import.clone().filter(|(_, takeover)| !takeover.is_done()) else {
             return Ok(());
         };
-        // The blocking pool has a low CPU priority, and an election is waiting.
         let result = crate::base::blocking::run_on_thread("takeover", move || takeover.run()).await;
         let result = result.ok_or_else(|| io::Error::other("the takeover thread panicked"))?;
         result.map_err(|error| io::Error::other(format!("cannot make the import from etcd final: {error}")))

@@ -43,8 +43,7 @@ impl From<Malformed> for RequestError {
     }
 }
 
-/// Runs a read of a received snapshot on a dedicated thread. The blocking pool has low CPU
-/// priority, and the member cannot serve until the read is done.
+/// Runs a read of a received snapshot on a dedicated thread.
 async fn read_on_own_thread<T: Send + 'static>(read: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     crate::base::blocking::run_on_thread("install", read)
         .await

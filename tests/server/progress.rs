@@ -1,5 +1,5 @@
 //! Waiting for a member's background work. Data files, the index and backups are written by threads
-//! with a low priority, which a busy machine may slow down by any factor, so no fixed timeout fits.
+//! that a busy machine may slow down by any factor, so no fixed timeout fits.
 
 use std::collections::BTreeMap;
 use std::fs;

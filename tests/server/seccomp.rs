@@ -52,9 +52,13 @@ async fn serve_twice(calls: &[c_long], action: u32) -> String {
 
 #[tokio::test]
 async fn member_skips_only_the_calls_that_would_kill_it() {
-    let log = serve_twice(&[libc::SYS_setpriority], libc::SECCOMP_RET_KILL_PROCESS).await;
+    #[cfg(target_arch = "x86_64")]
+    let lchown = libc::SYS_lchown;
+    #[cfg(not(target_arch = "x86_64"))]
+    let lchown = libc::SYS_fchownat;
+    let log = serve_twice(&[lchown], libc::SECCOMP_RET_KILL_PROCESS).await;
     let skipped: Vec<_> = log.lines().filter(|line| line.contains("optional system call")).collect();
-    assert!(skipped.len() == 2 && skipped.iter().all(|line| line.contains("setpriority")), "{log}");
+    assert!(skipped.len() == 2 && skipped.iter().all(|line| line.contains("lchown")), "{log}");
 }
 
 #[tokio::test]
@@ -63,4 +67,12 @@ async fn member_starts_and_restarts_without_optional_file_system_calls() {
     for errno in [libc::ENOSYS, libc::EPERM] {
         serve_twice(&calls, libc::SECCOMP_RET_ERRNO | errno.cast_unsigned()).await;
     }
+}
+
+/// A thread with a lower priority would yield to every other program on the host.
+#[tokio::test]
+async fn member_never_lowers_a_priority() {
+    let calls = [libc::SYS_setpriority, libc::SYS_sched_setscheduler, libc::SYS_sched_setattr];
+    let log = serve_twice(&calls, libc::SECCOMP_RET_KILL_PROCESS).await;
+    assert!(!log.contains("optional system call"), "{log}");
 }

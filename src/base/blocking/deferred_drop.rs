@@ -17,14 +17,14 @@ pub struct DropQueue<T> {
 struct DrainGuard<T>(DropQueue<T>);
 
 impl<T: Send + 'static> DropQueue<T> {
-    /// Queues `value` to be dropped [in the background](super::drop_later).
+    /// Queues `value` to be dropped on the blocking pool.
     pub fn push(&self, value: T) {
         let mut pending = self.pending.lock();
         let is_first = pending.is_none();
         pending.get_or_insert_default().push(value);
         drop(pending);
         if is_first {
-            super::drop_later(DrainGuard(self.clone()));
+            super::drop_in_job(DrainGuard(self.clone()));
         }
     }
 }
@@ -83,9 +83,11 @@ mod tests {
     #[cfg(not(feature = "simulation"))]
     #[tokio::test]
     async fn values_are_dropped_on_one_background_thread() {
-        let (queue, (dropped_on, threads), (allow, gate)) = (DropQueue::default(), sync_channel(100), sync_channel(1));
-        queue.push(DropProbe { gate: Some(gate), dropped_on: dropped_on.clone() });
-        (1..100).for_each(|_| queue.push(DropProbe { gate: None, dropped_on: dropped_on.clone() }));
+        use crate::base::blocking::drop_later;
+        let (dropped_on, threads) = sync_channel(100);
+        let (allow, gate) = sync_channel(1);
+        drop_later(DropProbe { gate: Some(gate), dropped_on: dropped_on.clone() });
+        (1..100).for_each(|_| drop_later(DropProbe { gate: None, dropped_on: dropped_on.clone() }));
         allow.send(()).unwrap();
         let threads: Vec<_> = threads.iter().take(100).collect();
         assert!(threads.iter().all(|id| *id == threads[0] && *id != thread::current().id()));

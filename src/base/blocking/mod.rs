@@ -1,11 +1,14 @@
 //! Runs blocking or long work off the serving threads: file I/O, freeing a large state, or reading
 //! a range of a million keys.
 //!
-//! The work goes to tokio's blocking pool, whose threads run at a [lower
-//! priority](init_blocking_thread) than the serving threads. Each kind of work that clients can
-//! trigger has its own [`Pool`], so that one kind cannot starve another. With the `simulation`
-//! feature the work runs as an ordinary task, because a simulation is single-threaded, controls the
-//! schedule and never blocks.
+//! The work goes to tokio's blocking pool. All threads have the same priority, because a lower one
+//! would also yield to every other program on the host. The Raft thread is protected by the number
+//! of workers instead: each kind of work that clients can trigger has its own small [`Pool`]. There
+//! is no shared limit, under which jobs that wait for a disk, a client or each other could starve
+//! the rest.
+//!
+//! With the `simulation` feature the work runs as an ordinary task, because a simulation is
+//! single-threaded, controls the schedule and never blocks.
 
 mod deferred_drop;
 mod single_flight;
@@ -14,7 +17,7 @@ mod tasks;
 #[cfg(not(feature = "simulation"))]
 mod threads;
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -32,12 +35,8 @@ pub use tasks::{Notifier, WorkerLoop};
 #[cfg(not(feature = "simulation"))]
 pub use threads::{Notifier, WorkerLoop};
 
-/// Nice increment for blocking-pool threads, of which there may be a dozen. On a shared core, the
-/// Raft thread gets as much CPU time as 28 of them.
-const BLOCKING_POOL_NICE: i32 = 15;
-/// Nice increment for dedicated background threads that are always busy under load. The Raft thread
-/// gets as much CPU time as nine of them.
-pub const BACKGROUND_NICE: i32 = 10;
+/// A [`Pool`] may have this many threads even on one core, so that one long job does not block it.
+const POOL_THREADS_MIN: usize = 2;
 
 /// See [`trim_allocator`]. Global because all members in a process share one allocator.
 static TRIM_HOOK: OnceLock<fn()> = OnceLock::new();
@@ -113,8 +112,20 @@ pub async fn keep_pool_thread() -> std::convert::Infallible {
     }
 }
 
-/// Drops `value` on the blocking pool. Use this for values that are expensive to drop.
+/// Drops `value` on the blocking pool. Use this for values that are expensive to drop. All values
+/// from one thread share one job, so a drop must not wait for a later one.
 pub fn drop_later<T: Send + 'static>(value: T) {
+    thread_local! {
+        static QUEUE: DropQueue<Box<dyn Send>> = DropQueue::default();
+    }
+    // Simulated members would share a queue, and a thread that is exiting has none.
+    match QUEUE.try_with(DropQueue::clone) {
+        Ok(queue) if !cfg!(feature = "simulation") => queue.push(Box::new(value)),
+        _ => drop_in_job(value),
+    }
+}
+
+fn drop_in_job<T: Send + 'static>(value: T) {
     match tokio::runtime::Handle::try_current() {
         Ok(_) => drop(spawn(move || drop(value))),
         // Without a runtime there are no tasks that an inline drop could stall.
@@ -154,23 +165,11 @@ impl<T: Send + 'static> Drop for DeferredDrop<T> {
     }
 }
 
-/// Gives the calling thread the blocking pool's priority. Runtimes call this for every thread they
-/// start.
-pub fn init_blocking_thread() {
-    lower_priority(BLOCKING_POOL_NICE);
+/// Returns the number of cores that the process may use. It is constant in a simulation.
+pub fn cores() -> usize {
+    static CORES: LazyLock<usize> = LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
+    if cfg!(feature = "simulation") { 4 } else { *CORES }
 }
-
-/// Sets the calling thread's nice value to the main thread's plus `nice`.
-#[cfg(not(feature = "simulation"))]
-pub fn lower_priority(nice: i32) {
-    if let Err(error) = super::os::thread::lower_priority(nice) {
-        tracing::debug!(%error, "failed to lower the priority of a background thread");
-    }
-}
-
-/// Does nothing: a simulation has one thread.
-#[cfg(feature = "simulation")]
-pub fn lower_priority(_: i32) {}
 
 /// Limits the concurrency and queue length of one kind of blocking work. Clones share the limits.
 #[derive(Clone, Debug)]
@@ -193,9 +192,11 @@ pub enum PoolError {
 
 impl Pool {
     /// Creates a pool that runs up to `threads` jobs at once and queues up to `queued_max` more.
+    /// A small machine runs fewer, because jobs beyond its cores would only take time from Raft.
     pub fn new(threads: usize, queued_max: usize) -> Self {
+        let running_max = threads.min(cores().max(POOL_THREADS_MIN));
         let semaphore = |permits| Arc::new(Semaphore::new(permits));
-        Self { threads: semaphore(threads), slots: semaphore(threads + queued_max) }
+        Self { threads: semaphore(running_max), slots: semaphore(threads + queued_max) }
     }
 
     /// Runs `work` once a thread is free. Dropping the future cancels a queued job, but not one
@@ -253,30 +254,6 @@ impl Pool {
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
             Err(_) => Err(PoolError::ShuttingDown),
         }
-    }
-
-    /// Like [`Pool::run`], but on a dedicated thread with the given nice increment. Use this for
-    /// work that must progress while other processes saturate the CPUs, which starves the
-    /// low-priority blocking pool.
-    ///
-    /// # Errors
-    /// See [`Pool::run`].
-    ///
-    /// # Panics
-    /// Panics if `work` panics.
-    pub async fn run_dedicated<T: Send + 'static>(
-        &self,
-        name: &str,
-        nice: i32,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, PoolError> {
-        let permits = self.acquire().await?;
-        let job = run_on_thread(name, move || {
-            lower_priority(nice);
-            (work(), permits)
-        });
-        let (result, _) = job.await.expect("job should not panic");
-        Ok(result)
     }
 
     /// Takes a queue slot and waits for a free thread. Dropping the permits releases both.
@@ -353,24 +330,6 @@ mod tests {
         state.1.notify();
         assert!(running.join_async().await);
         assert_eq!(state.0.lock().1.last(), Some(&false));
-    }
-
-    #[test]
-    fn dedicated_thread_uses_requested_nice_increment() {
-        use rustix::process::{getpid, getpriority_process};
-        const NICE_MAX: i32 = 19;
-        if !crate::base::os::is_linux() {
-            return;
-        }
-        let runtime =
-            tokio::runtime::Builder::new_current_thread().on_thread_start(init_blocking_thread).build().unwrap();
-        let niceness = || getpriority_process(crate::base::os::thread::id()).unwrap();
-        let base_nice = getpriority_process(Some(getpid())).unwrap();
-        runtime.block_on(async {
-            let pool = Pool::new(1, 0);
-            assert_eq!(pool.run(niceness).await, Ok(NICE_MAX.min(base_nice + BLOCKING_POOL_NICE)));
-            assert_eq!(pool.run_dedicated("test", 3, niceness).await, Ok(NICE_MAX.min(base_nice + 3)));
-        });
     }
 
     #[tokio::test]

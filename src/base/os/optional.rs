@@ -13,20 +13,17 @@ static IS_SAFE: [OnceLock<bool>; Call::ALL.len()] = [const { OnceLock::new() }; 
 /// An optional system call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Call {
-    /// In `@resources`.
-    SetPriority,
     /// In `@privileged`.
     Lchown,
 }
 
 impl Call {
     /// All variants.
-    pub const ALL: [Self; 2] = [Self::SetPriority, Self::Lchown];
+    pub const ALL: [Self; 1] = [Self::Lchown];
 
     /// Returns the kernel's name for the call.
     pub fn name(self) -> &'static str {
         match self {
-            Self::SetPriority => "setpriority",
             Self::Lchown => "lchown",
         }
     }

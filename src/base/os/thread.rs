@@ -1,11 +1,10 @@
-//! Thread priorities and scheduler state. Called by the blocking pool and sled's hang detector.
+//! The scheduler state of threads. Called by sled's hang detector.
 
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
-use rustix::process::{Pid, getpid, getpriority_process, setpriority_process};
+use rustix::process::Pid;
 
-use super::optional::Call;
 use super::read_kernel_file;
 
 const TASK_DIR: &str = "/proc/self/task";
@@ -17,18 +16,6 @@ pub fn id() -> Option<Pid> {
         return Some(rustix::thread::gettid());
     }
     None
-}
-
-/// Sets the calling thread's nice value to the main thread's plus `nice`. The fallback does
-/// nothing, because in POSIX the nice value belongs to the whole process.
-///
-/// # Errors
-/// Returns the OS error.
-pub fn lower_priority(nice: i32) -> io::Result<()> {
-    let Some(thread) = id().filter(|_| Call::SetPriority.is_safe()) else { return Ok(()) };
-    // Start from the main thread's value, because this thread may have inherited a lowered
-    // priority.
-    Ok(setpriority_process(Some(thread), getpriority_process(Some(getpid()))? + nice)?)
 }
 
 /// A thread that other threads can inspect.

@@ -9,7 +9,7 @@ use super::collection::{Collection, drop_dead_files};
 use super::commit::PendingCommit;
 use super::compaction::Compaction;
 use super::{Context, EXITED, POLL_INTERVAL, Requests, Waiter, repair};
-use crate::base::blocking::{BACKGROUND_NICE, lower_priority, trim_allocator};
+use crate::base::blocking::trim_allocator;
 use crate::base::member_scope;
 use crate::persist::write_failures::Operation;
 
@@ -44,7 +44,6 @@ impl Worker {
     }
 
     pub async fn run(mut self) {
-        lower_priority(BACKGROUND_NICE);
         let shared = self.context.shared.clone();
         let mut idle_polls = 0;
         shared.pending_io.attach_thread();

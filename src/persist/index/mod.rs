@@ -18,7 +18,7 @@ pub use self::entries::read;
 pub use self::startup::open_while;
 use super::manifest::Manifest;
 use super::snapshot::Snapshots;
-use crate::base::blocking::{BACKGROUND_NICE, Notifier, WorkerLoop, lower_priority, trim_allocator};
+use crate::base::blocking::{Notifier, WorkerLoop, trim_allocator};
 use crate::base::memory_budget;
 use crate::storage::backend::{Backend, Error};
 use crate::storage::disk_space::DiskSpace;
@@ -123,7 +123,6 @@ impl Index {
 
 impl Updater {
     async fn run(mut self, shared: Arc<Shared>, snapshots: Snapshots, disk_space: Arc<DiskSpace>) {
-        lower_priority(BACKGROUND_NICE);
         let mut interval = INTERVAL;
         loop {
             let notified = {

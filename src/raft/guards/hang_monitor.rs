@@ -13,7 +13,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// A WAL write is overdue after this many election timeouts, but not before `WAL_TIMEOUT_MIN`.
 const WAL_ELECTION_TIMEOUTS: u32 = 2;
 const WAL_TIMEOUT_MIN: Duration = Duration::from_secs(2);
-/// Other disk operations get this many times as long, because they are large and have a low priority.
+/// Other disk operations get this many times as long, because they are large.
 const FLUSH_FACTOR: u32 = 8;
 /// Election timeouts for which a leader with a hung disk tries to hand over, and then pauses.
 const RESIGN_ELECTION_TIMEOUTS: u32 = 3;

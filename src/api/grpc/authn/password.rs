@@ -20,9 +20,6 @@ const HASH_THREADS: usize = 2;
 /// Maximum number of queued passwords. After a restart all clients log in at once, and queue behind
 /// the first check of their password.
 const QUEUED_MAX: usize = 1 << 14;
-/// Nice value of the hashing threads. A serving thread that competes with both keeps 60% of a core.
-/// Their priority is above that of other background work, or logins would time out on a busy host.
-const HASH_THREAD_NICE: i32 = 5;
 /// Capacity of the cache of verified passwords.
 const CACHED_USERS_MAX: usize = 1 << 16;
 
@@ -61,7 +58,7 @@ impl PasswordHasher {
         Self::check_length(&password)?;
         let cost = self.cost;
         let hash = move || bcrypt::hash_with_result(password, cost).map(|parts| parts.format_for_version(VERSION));
-        let hash = self.pool.run_dedicated("bcrypt", HASH_THREAD_NICE, hash).await?;
+        let hash = self.pool.run(hash).await?;
         Ok(BASE64.encode(hash.map_err(|error| Error::Bcrypt(error.to_string()))?))
     }
 
@@ -86,7 +83,7 @@ impl PasswordHasher {
             return Ok(revision);
         }
         let (hasher, name) = (self.clone(), user.to_owned());
-        let is_match = self.pool.run_dedicated("bcrypt", HASH_THREAD_NICE, move || {
+        let is_match = self.pool.run(move || {
             // A request earlier in the queue may have verified the same password.
             if hasher.is_cached(&name, &digest) {
                 return true;

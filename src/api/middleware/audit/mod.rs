@@ -43,7 +43,6 @@ use super::response_body::PREFIX_BYTES;
 use crate::api::grpc::authn::{Authenticator, Credentials};
 use crate::api::grpc::limits::request_size::GRPC_STATUS;
 use crate::api::router::ResponseFuture;
-use crate::base::blocking::init_blocking_thread;
 use crate::base::clock::Clock;
 use crate::base::log_backlog::Unwritten;
 use crate::base::member_scope;
@@ -107,7 +106,6 @@ impl Audit {
             message_bytes_max,
         };
         member_scope::spawn_thread("audit", move || {
-            init_blocking_thread();
             writer.run(&receiver);
             // The receiver is gone if the flush timed out.
             let _is_awaited = done_sender.send(()).is_ok();

@@ -33,7 +33,6 @@ pub fn run() -> ExitCode {
     };
     // Every caller handles an error, so only survival counts.
     let _has_succeeded = match call {
-        Call::SetPriority => os::thread::lower_priority(0).is_ok(),
         Call::Lchown => os::fs::set_owner(Path::new(""), 0, 0).is_ok(),
     };
     ExitCode::SUCCESS

@@ -216,7 +216,6 @@ impl SnapshotExporter {
         };
         let (export, fill, (spool, start)) = self.start_pool.run_in_task(make).await??;
         let write = move || {
-            blocking::init_blocking_thread();
             write_export(fill, spool, progress);
             drop(writer_permit);
         };
