@@ -145,6 +145,32 @@ pub struct BarrierResponse {
     #[prost(uint64, tag = "1")]
     pub index: u64,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordsRequest {
+    #[prost(message, optional, tag = "1")]
+    pub envelope: ::core::option::Option<Envelope>,
+    #[prost(int64, tag = "2")]
+    pub start_main: i64,
+    #[prost(int64, tag = "3")]
+    pub start_sub: i64,
+    #[prost(int64, tag = "4")]
+    pub end_main: i64,
+    #[prost(int64, tag = "5")]
+    pub end_sub: i64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordsResponse {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub items: ::prost::bytes::Bytes,
+    #[prost(int64, tag = "2")]
+    pub end_main: i64,
+    #[prost(int64, tag = "3")]
+    pub end_sub: i64,
+    #[prost(int64, tag = "4")]
+    pub compact_revision: i64,
+    #[prost(message, optional, tag = "5")]
+    pub lineage: ::core::option::Option<Lineage>,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConfirmRequest {
     #[prost(message, optional, tag = "1")]
@@ -704,6 +730,27 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("kelson_peer.Peer", "Barrier"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn records(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RecordsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RecordsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::Codec::default();
+            let path = http::uri::PathAndQuery::from_static("/kelson_peer.Peer/Records");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kelson_peer.Peer", "Records"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn confirm(
             &mut self,
             request: impl tonic::IntoRequest<super::ConfirmRequest>,
@@ -1026,6 +1073,10 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::BarrierRequest>,
         ) -> std::result::Result<tonic::Response<super::BarrierResponse>, tonic::Status>;
+        async fn records(
+            &self,
+            request: tonic::Request<super::RecordsRequest>,
+        ) -> std::result::Result<tonic::Response<super::RecordsResponse>, tonic::Status>;
         async fn confirm(
             &self,
             request: tonic::Request<super::ConfirmRequest>,
@@ -1468,6 +1519,49 @@ pub mod peer_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = BarrierSvc(inner);
+                        let codec = crate::proto::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kelson_peer.Peer/Records" => {
+                    #[allow(non_camel_case_types)]
+                    struct RecordsSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::RecordsRequest>
+                    for RecordsSvc<T> {
+                        type Response = super::RecordsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RecordsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::records(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RecordsSvc(inner);
                         let codec = crate::proto::Codec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -15,7 +15,6 @@ pub mod identity;
 pub mod recover;
 pub mod restore;
 pub mod resync;
-pub mod resync_responder;
 pub mod self_heal;
 mod startup_ports;
 pub mod wait_leader;

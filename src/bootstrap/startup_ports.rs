@@ -1,4 +1,4 @@
-//! Temporary listeners of a member that has not started Raft. Used by `resync_responder` and
+//! Temporary listeners of a member that has not started Raft. Used by `resync` and
 //! `self_heal`.
 
 use std::io;

@@ -259,14 +259,15 @@ impl Server {
         let metrics = Arc::new(Metrics::new(&config));
         certificates.export_to(&metrics);
         memory_budget::set_hot_bytes(config.hot_bytes);
-        let open = || {
+        let open_for = |purpose| {
             let (config, metrics, clock) = (config.clone(), metrics.clone(), clock.clone());
             let disk = overrides.disk.clone();
             blocking::spawn(move || {
                 config.data_dir.as_deref().map_or(Ok(()), |dir| cluster_guards::reject_rolled_back(&RealDisk, dir))?;
-                recover::open(&config, disk.as_ref(), &metrics, &clock)
+                recover::open_for(purpose, &config, disk.as_ref(), &metrics, &clock)
             })
         };
+        let open = || open_for(recover::Purpose::Rejoin);
         let dial = PeerDial::shared(&config, &transports);
         // Query the peers before creating anything, so that a rejected member leaves no directory.
         if !is_initialized {
@@ -305,7 +306,7 @@ impl Server {
                     }
                     return Box::pin(rejoin::as_new_member(&config, self_heal::Cause::StateLost, error.into())).await;
                 }
-                open().await.map_err(io::Error::other)??
+                open_for(recover::Purpose::Repair).await.map_err(io::Error::other)??
             }
             (Err(error), Some(dir)) if config.resync_from_peers && error.is_corruption() => {
                 if let Err(error) = resync::resync_all(&config, dir, error.to_string(), &dial, &transports).await {

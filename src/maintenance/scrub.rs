@@ -1,12 +1,12 @@
 //! The background scrubber. It slowly and continuously rereads the WAL, the manifest and the data
-//! files, to find corruption while a peer or a backup still has the data.
+//! files, to find corruption while a peer or a backup still has the data. It bypasses the page cache.
 //!
 //! | Corruption in | Repair |
 //! |---|---|
 //! | a WAL entry | A manifest is written, and the WAL is purged through the end of that segment. |
 //! | the manifest | It is written again. |
 //! | a data file, outside live records | The file is rewritten. |
-//! | a live record | The member stops, and its next start fetches the state from a peer. |
+//! | a live record | The file is rewritten with a peer's copy. Without one, the member stops. |
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -56,7 +56,7 @@ impl Scrubber {
         let mut slice_bytes = SLICE_BYTES;
         while next < end {
             let (wal, from) = (self.storage.wal.clone(), next);
-            let read = crate::base::blocking::spawn(move || wal.read(from, end, slice_bytes)).await;
+            let read = crate::base::blocking::spawn(move || wal.read_uncached(from, slice_bytes)).await;
             match read {
                 Ok(Ok(entries)) => {
                     let Some(last) = entries.last() else { return };
@@ -104,7 +104,7 @@ impl Scrubber {
             let Some(file) = file.upgrade() else { continue };
             let bytes = file.bytes();
             let verify = move || {
-                file.verify().inspect_err(|error| {
+                file.verify_uncached().inspect_err(|error| {
                     if is_data_loss(error) {
                         file.mark_damaged();
                     }

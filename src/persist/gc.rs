@@ -30,6 +30,11 @@ pub enum Effort {
 /// Returns the adjacent files to rewrite next. Files without live records come first, because they
 /// need no free space.
 pub fn select<'a>(files: &'a [Arc<DataFile>], dir: &DataFiles, effort: Effort) -> Option<&'a [Arc<DataFile>]> {
+    // The repair job rewrites a damaged file, and may have to wait for a peer.
+    files.split(|file| file.is_damaged()).find_map(|files| select_intact(files, dir, effort))
+}
+
+fn select_intact<'a>(files: &'a [Arc<DataFile>], dir: &DataFiles, effort: Effort) -> Option<&'a [Arc<DataFile>]> {
     let garbage: Vec<u64> = files.iter().map(|file| file.garbage_bytes()).collect();
     let live = |pos: usize| files[pos].bytes() - garbage[pos];
     let target = dir.file_bytes() as u64;
@@ -56,7 +61,8 @@ pub fn select<'a>(files: &'a [Arc<DataFile>], dir: &DataFiles, effort: Effort) -
 /// Replaces adjacent `files` of `store` with their live records. Blocks.
 ///
 /// # Errors
-/// Fails on an I/O error, which leaves the store unchanged. A corrupt live record stops the member.
+/// Fails on an I/O error, which leaves the store unchanged. For a corrupt live record, see
+/// [`DataFile::copy_repaired`].
 pub fn rewrite(store: &Store, files: &[Arc<DataFile>], dir: &Arc<DataFiles>) -> io::Result<()> {
     replace(store, files, dir, false)
 }
@@ -72,10 +78,18 @@ pub fn decompress(store: &Store, file: &Arc<DataFile>, dir: &Arc<DataFiles>) -> 
 fn replace(store: &Store, files: &[Arc<DataFile>], dir: &Arc<DataFiles>, decompresses: bool) -> io::Result<()> {
     let mut writer = Writer::new(dir);
     for file in files.iter().filter(|file| file.garbage_bytes() < file.bytes()) {
-        if let Err(error) = writer.copy_live(file, decompresses) {
+        let has_lost_records = || file.verify_live().is_err_and(|error| is_data_loss(&error));
+        let was_damaged = file.is_damaged();
+        if was_damaged && has_lost_records() {
+            file.copy_repaired(&mut writer)?;
+        } else if let Err(error) = writer.copy_live(file, decompresses) {
             // The error may be from the new file.
-            if is_data_loss(&error) {
-                file.require(|| file.verify_live())?;
+            if !was_damaged && is_data_loss(&error) && has_lost_records() {
+                tracing::error!(%error, "a read found a corrupt data file");
+                file.mark_damaged();
+                drop(writer);
+                dir.remove_unused();
+                return replace(store, files, dir, decompresses);
             }
             return Err(error);
         }

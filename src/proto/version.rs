@@ -19,6 +19,14 @@ pub struct Revision {
     pub sub: i64,
 }
 
+impl Revision {
+    /// Returns the lowest possible revision after this one.
+    #[must_use]
+    pub fn successor(self) -> Self {
+        Self { main: self.main, sub: self.sub.saturating_add(1) }
+    }
+}
+
 /// Everything about one version of a key except the key and the value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Version {

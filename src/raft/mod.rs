@@ -336,6 +336,7 @@ impl Node {
         let applier = Arc::new(applier.with_quota(Quota::new(options.quota_bytes)));
         #[cfg(feature = "simulation")]
         applier.set_observer(parts.observer);
+        resync::records::RecordFetcher::attach(parts.snapshots.dir(), std::sync::Weak::new());
         parts.flusher.start(applier.state.clone(), parts.disk_space.clone()).map_err(|error| fatal(&error))?;
         let config = raft_config(&options, parts.identity.cluster_id).validate().map_err(|error| fatal(&error))?;
         let mut state_machine = StateMachine::new(applier.clone(), parts.snapshots.clone(), parts.flusher.clone())
@@ -388,6 +389,7 @@ impl Node {
             tasks: parking_lot::Mutex::new(Vec::new()),
             options,
         });
+        resync::records::RecordFetcher::attach(node.storage.snapshots.dir(), Arc::downgrade(&node));
         node.spawn_tasks(reads, check_queue);
         node.spawn(node.clone().run_history(session));
         Ok(node)

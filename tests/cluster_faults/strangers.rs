@@ -94,6 +94,7 @@ async fn spoofed_peer_requests_are_rejected() {
                     .await
                     .map(drop),
                 client.fetch(peer::FetchRequest { envelope, ..Default::default() }).await.map(drop),
+                client.records(peer::RecordsRequest { envelope, ..Default::default() }).await.map(drop),
                 client.barrier(peer::BarrierRequest { envelope }).await.map(drop),
                 client.propose(peer::ProposeRequest { envelope, proposal: grant_for_ever() }).await.map(drop),
                 client

@@ -72,6 +72,7 @@ mod process;
 mod progress;
 mod recovery;
 mod releases;
+mod repair;
 mod requests;
 mod rot;
 mod round_trip;

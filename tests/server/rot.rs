@@ -1,5 +1,5 @@
-//! Tests of bit rot in a member's data files. Corrupt data must never be served or affect a
-//! transaction. The next start recovers it from the WAL or a peer, or refuses.
+//! Tests of bit rot in a single member's data files. Corrupt data must never be served or affect a
+//! transaction. The next start recovers it from the WAL, or refuses.
 
 use std::cell::Cell;
 use std::fs;
@@ -11,7 +11,7 @@ use kelson::proto::etcdserverpb as pb;
 use crate::common::{put_op, then, until};
 use crate::data_files::data_files;
 use crate::operator::random::Random;
-use crate::processes::{self, Member};
+use crate::processes::Member;
 use crate::stores::{KELSON, run, text};
 
 const DAMAGED: &str = "cannot read a data file";
@@ -236,25 +236,4 @@ async fn recover_names_a_transaction_that_compared_a_lost_value() {
     // The key survives only if a manifest happened to follow the transaction.
     assert_ne!(found.contains_key("branch"), report.contains("check the keys \"branch\""), "{report}");
     assert!(revision > response.header.unwrap().revision);
-}
-
-#[tokio::test]
-async fn value_without_intact_local_copy_is_fetched_from_peer() {
-    let (dir, keys) = (tempfile::tempdir().unwrap(), Keys::new(4000));
-    let flags = [SMALL_FILES, "--snapshot-log-bytes=50000", "--snapshot-catchup-entries=1"].map(str::to_owned);
-    let mut members = ["a", "b", "c"].map(|name| Member::new(dir.path(), name).with(&flags));
-    processes::start_all(&mut members).await;
-    let member = &mut members[2];
-    keys.fill(member).await;
-    until("the WAL is purged", async || member.log().contains("compacted Raft logs")).await;
-    let path = corrupt_first_value(member);
-    keys.read_to_the_end(member, &path).await;
-
-    // As on the first member of a cluster that has grown, the flags name no peer.
-    member.start("", "new");
-    member.ready().await;
-    assert!(member.log().contains("replaced the corrupt state with a snapshot from a peer"), "{}", member.log());
-    until("there is a leader", async || member.client().get(0, FIRST).await.is_ok()).await;
-    keys.assert_whole(member).await;
-    assert!(!path.exists() && !path.with_extension("suspect").exists());
 }

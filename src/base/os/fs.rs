@@ -69,6 +69,29 @@ pub fn direct_io_flag() -> io::Result<i32> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
+/// Evicts the clean pages of `file` from the page cache. The fallback does nothing.
+///
+/// # Errors
+/// Returns the OS error.
+#[cfg_attr(not(target_os = "linux"), expect(unused_variables, reason = "the fallback does nothing"))]
+pub fn evict_pages(file: &File) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    if super::is_linux() {
+        rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?;
+    }
+    Ok(())
+}
+
+/// Returns true if the device or the file system reports unreadable or corrupt blocks.
+pub fn is_media_error(error: &io::Error) -> bool {
+    match Errno::from_io_error(error) {
+        // Linux reports a bad sector as `ENODATA` to direct reads, and bad metadata as `EUCLEAN`.
+        #[cfg(target_os = "linux")]
+        Some(Errno::NODATA | Errno::UCLEAN) => true,
+        errno => matches!(errno, Some(Errno::IO | Errno::BADMSG)),
+    }
+}
+
 /// Extends `file` to at least `len` bytes, and reserves their blocks if possible. The fallback
 /// leaves a sparse file, so `ENOSPC` surfaces on a later write.
 ///

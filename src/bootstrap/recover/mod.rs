@@ -38,7 +38,7 @@ use crate::storage::encryption;
 use crate::storage::fs::{Disk, RealDisk, SimDisk};
 use crate::storage::wal::{self, Wal, WalOptions, WalState};
 
-pub use self::survey::{Base, Purpose, Survey, SurveyOptions, survey, watermark_path};
+pub use self::survey::{Base, Purpose, Survey, SurveyOptions, VERIFIED_BYTES_MAX, survey, watermark_path};
 
 /// Size of sled's read cache, in key and value bytes. Short entries use four times as
 /// much memory. The cache is small because few entries are read twice.
@@ -90,8 +90,22 @@ pub fn open(
     metrics: &Arc<Metrics>,
     clock: &Clock,
 ) -> Result<MemberStorage, Error> {
+    open_for(Purpose::Rejoin, config, memory, metrics, clock)
+}
+
+/// Like [`open()`], with a `purpose`, which `--force-new-cluster` overrides.
+///
+/// # Errors
+/// See [`open()`].
+pub fn open_for(
+    purpose: Purpose,
+    config: &Config,
+    memory: Option<&MemoryDisk>,
+    metrics: &Arc<Metrics>,
+    clock: &Clock,
+) -> Result<MemberStorage, Error> {
     match &config.data_dir {
-        Some(dir) => open_dir(config, dir, metrics, clock),
+        Some(dir) => open_dir(purpose, config, dir, metrics, clock),
         None => open_memory(config, memory, metrics, clock),
     }
 }
@@ -141,14 +155,20 @@ fn open_memory(
     Ok(MemberStorage { data_dir: None, wal, recovered, store, applied_state, index, snapshots, disk_space })
 }
 
-fn open_dir(config: &Config, dir: &Path, metrics: &Arc<Metrics>, clock: &Clock) -> Result<MemberStorage, Error> {
+fn open_dir(
+    purpose: Purpose,
+    config: &Config,
+    dir: &Path,
+    metrics: &Arc<Metrics>,
+    clock: &Clock,
+) -> Result<MemberStorage, Error> {
     let data_dir = DataDir::open(Arc::new(RealDisk), dir, config.wal_dir.as_deref())?;
     let mut data_dir = data_dir.unlock(&config.encryption)?;
     etcd_lineage::check(&data_dir)?;
     log_encryption(&data_dir);
     let wal_options = wal_options(config, metrics, clock).sized_for(&RealDisk, data_dir.wal_dir());
     let wal_options = WalOptions { watermark: Some(watermark_path(&data_dir)), ..wal_options };
-    let purpose = if config.force_new_cluster { Purpose::LastCopy } else { Purpose::Rejoin };
+    let purpose = if config.force_new_cluster { Purpose::LastCopy } else { purpose };
     let options =
         SurveyOptions { purpose, temp_dir: &data_dir.state_dir(), compresses_encrypted: config.compresses_encrypted() };
     let survey = survey(&data_dir, wal_options, options)?;

@@ -26,13 +26,15 @@ use crate::storage::data_file::is_data_loss;
 use crate::storage::wal::{Repair, Wal, WalOptions, WalState};
 
 /// A start verifies this much of the newest data files. Reads and the scrubber verify the others.
-const VERIFIED_BYTES_MAX: u64 = 64 << 20;
+pub const VERIFIED_BYTES_MAX: u64 = 64 << 20;
 
 /// The intended use of the recovered state.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     /// The member rejoins its cluster, which supplies any missing entries.
     Rejoin,
+    /// Like `Rejoin`, and the running member fetches any corrupt records from its peers.
+    Repair,
     /// The member has the only copy, so a state that is ahead of the WAL must not be skipped.
     LastCopy,
 }
@@ -122,7 +124,8 @@ impl Search<'_> {
         if !self.is_continued("the manifest", snapshots.dir().path(), &state)? {
             return Ok(None);
         }
-        self.unless_lost(Manifest::open(snapshots.dir(), stored).and_then(verify_newest_files))
+        let opened = Manifest::open(snapshots.dir(), stored);
+        self.unless_lost(opened.and_then(|manifest| verify_newest_files(manifest, self.options.purpose)))
     }
 
     /// Prefers the newest snapshot, unless the checkpoint has entries that it and the WAL lack.
@@ -149,7 +152,8 @@ impl Search<'_> {
         let is_complete = index >= self.needed && self.span.wal.verify_from(index).is_ok();
         let is_redundant = |applied: u64| is_complete && applied <= self.span.last.max(index);
         // The hint is not synced, so it does not decide about the last copy of a cluster's data.
-        if self.options.purpose == Purpose::Rejoin && open::applied_hint(&checkpoint.options).is_some_and(is_redundant)
+        if self.options.purpose != Purpose::LastCopy
+            && open::applied_hint(&checkpoint.options).is_some_and(is_redundant)
         {
             return Ok(found);
         }
@@ -212,7 +216,7 @@ impl Search<'_> {
 }
 
 /// Verifies the newest files, and those that an earlier process failed to read.
-fn verify_newest_files(manifest: Manifest) -> io::Result<Manifest> {
+fn verify_newest_files(manifest: Manifest, purpose: Purpose) -> io::Result<Manifest> {
     let mut bytes = 0;
     for file in manifest.files.iter().rev() {
         let is_suspect = file.is_suspect()?;
@@ -220,7 +224,9 @@ fn verify_newest_files(manifest: Manifest) -> io::Result<Manifest> {
             file.verify_live()?;
         }
         if (is_suspect || bytes < VERIFIED_BYTES_MAX) && file.verify().is_err() {
-            file.verify_live()?;
+            if purpose != Purpose::Repair {
+                file.verify_live()?;
+            }
             file.mark_damaged();
         }
         bytes += file.bytes();

@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use super::Context;
 use crate::persist::gc::{self, Effort};
 use crate::storage::data_file::DataFile;
+use crate::storage::data_file::peer_records::Unfetched;
 
 /// Garbage, and the copies of files that readers still use, may each take 1/N of the headroom.
 const HEADROOM_DIVISOR: u64 = 2;
@@ -64,11 +65,13 @@ impl Collection {
         let replaced = if let Some(selected) = self.select(context, &files, defragments)? {
             gc::rewrite(store, selected, context.dir())?;
             selected
-        } else if let Some(file) = files.iter().find(|file| file.needs_decompression())
-            && context.disk_space.can_spare(file.bytes() + file.require(|| file.live_record_bytes())?)
+        } else if let Some(file) = files.iter().find(|file| file.needs_decompression() && !file.is_damaged())
+            && context.disk_space.can_spare(file.bytes() + file.live_record_bytes()?)
         {
             gc::decompress(store, file, context.dir())?;
             std::slice::from_ref(file)
+        } else if defragments && files.iter().any(|file| file.is_damaged() && file.garbage_bytes() > 0) {
+            return Err(Unfetched::Unavailable.into());
         } else {
             return Ok(None);
         };

@@ -8,7 +8,8 @@ use std::time::Duration;
 use super::collection::{Collection, drop_dead_files};
 use super::commit::PendingCommit;
 use super::compaction::Compaction;
-use super::{Context, EXITED, POLL_INTERVAL, Requests, Waiter, repair};
+use super::repair::Repair;
+use super::{Context, EXITED, POLL_INTERVAL, Requests, Waiter};
 use crate::base::blocking::trim_allocator;
 use crate::base::member_scope;
 use crate::persist::write_failures::Operation;
@@ -22,6 +23,7 @@ pub(super) struct Worker {
     context: Context,
     compaction: Compaction,
     collection: Collection,
+    repair: Repair,
     pending: PendingCommit,
     defragmentations: Vec<Waiter>,
     /// The time before which a failed rewrite is not retried.
@@ -36,6 +38,7 @@ impl Worker {
             compaction: Compaction::new(&context.live.store),
             context,
             collection: Collection::default(),
+            repair: Repair::default(),
             pending: PendingCommit::default(),
             defragmentations: Vec::new(),
             rewrite_at: Duration::ZERO,
@@ -139,7 +142,7 @@ impl Worker {
 
     /// Repairs one file. Returns false if none needs it.
     fn repair(&mut self) -> io::Result<bool> {
-        let result = repair::step(&self.context);
+        let result = self.repair.step(&self.context);
         self.report(Operation::Repair, &result);
         let Some(replaced_bytes) = result? else { return Ok(false) };
         self.pending.replaced_bytes += replaced_bytes;

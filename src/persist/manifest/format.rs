@@ -110,7 +110,7 @@ impl Copies {
     pub fn read(dir: &DataFiles) -> io::Result<Self> {
         let (mut intact, mut errors) = (Vec::new(), Vec::new());
         for path in NAMES.map(|name| dir.path().join(name)) {
-            match fs::read(&**dir.disk(), &path).and_then(|bytes| decode(dir, bytes)) {
+            match dir.disk().open_uncached(&path).and_then(|file| decode(dir, fs::read_all(&*file)?)) {
                 Ok(copy) => intact.push(copy),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) if is_data_loss(&error) => errors.push(with_path(&path, error).to_string()),

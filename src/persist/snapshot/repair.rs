@@ -1,5 +1,5 @@
-//! Identifies the files of an interrupted repair from a peer, so that a crash loop does not fill the
-//! disk. Called by `bootstrap::resync` and `raft::resync`.
+//! Commits a repair at a start, and identifies the files of an interrupted one, so that a crash loop
+//! does not fill the disk. Called by `bootstrap::resync` and `raft::resync`.
 //!
 //! A file is not redundant merely because the manifest omits it: if an older manifest was put back,
 //! it may hold the only copy of its records. A repair therefore creates an empty marker, named after
@@ -7,10 +7,12 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::sync::Arc;
 
 use super::Snapshots;
-use crate::persist::manifest::StoredManifest;
-use crate::storage::data_file::{number_of, with_path};
+use crate::persist::applied_state::AppliedState;
+use crate::persist::manifest::{Manifest, StoredManifest};
+use crate::storage::data_file::{DataFile, number_of, with_path};
 use crate::storage::fs::OpenMode;
 
 pub(super) const MARKER_PREFIX: &str = "repair-from-";
@@ -20,6 +22,14 @@ fn first_received_number(names: &BTreeSet<String>) -> Option<u64> {
 }
 
 impl Snapshots {
+    /// Durably replaces the manifest with `stored`, which names the new files `rebuilt`. Its other
+    /// files may still be damaged, so it does not become the current snapshot.
+    pub fn commit_rebuilt(&self, stored: StoredManifest, rebuilt: &[Arc<DataFile>]) -> io::Result<()> {
+        let mut committer = self.0.committer.lock();
+        let files = [&committer.files, rebuilt].concat();
+        committer.commit(self.dir(), &Manifest { applied_state: AppliedState::default(), stored, files })
+    }
+
     /// Records that all further files are copies of a peer's, until [`Snapshots::adopt`].
     pub fn begin_repair(&self) -> io::Result<()> {
         // Without a manifest, the member's own files may be absent and return with any number.

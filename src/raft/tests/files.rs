@@ -15,11 +15,13 @@ struct RecordingDisk {
     disk: SimDisk,
     thread: ThreadId,
     changed: Arc<Mutex<Vec<PathBuf>>>,
+    /// The files that any thread has opened to bypass the page cache.
+    uncached: Arc<Mutex<Vec<PathBuf>>>,
 }
 
 impl RecordingDisk {
     fn new() -> Self {
-        Self { disk: SimDisk::new(), thread: thread::current().id(), changed: Arc::default() }
+        Self { disk: SimDisk::new(), thread: thread::current().id(), changed: Arc::default(), uncached: Arc::default() }
     }
 
     fn record(&self, path: &Path) -> &SimDisk {
@@ -33,6 +35,11 @@ impl RecordingDisk {
 impl Disk for RecordingDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
         if mode == OpenMode::Create { self.record(path).open(path, mode) } else { self.disk.open(path, mode) }
+    }
+
+    fn open_uncached(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        self.uncached.lock().push(path.to_owned());
+        self.disk.open_uncached(path)
     }
 
     fn kind(&self, path: &Path) -> io::Result<Option<Kind>> {
@@ -91,4 +98,18 @@ async fn raft_thread_makes_no_directory_changes() {
     node.shutdown().await;
     let changed = disk.changed.lock();
     assert!(changed.is_empty(), "{changed:?}");
+}
+
+#[tokio::test]
+async fn scrubber_bypasses_the_page_cache_for_every_kind_of_file() {
+    let disk = RecordingDisk::new();
+    let node = node_with(Arc::new(disk.clone()), 1, open(&disk), |_| ()).await;
+    node.propose(put("k", &"v".repeat(10_000))).await.unwrap();
+    node.storage().flusher.commit().await.unwrap();
+    disk.uncached.lock().clear();
+    Scrubber::new(node.storage().clone()).scrub().await;
+    for suffix in [".log", ".data", "MANIFEST", "MANIFEST.copy"] {
+        assert!(disk.uncached.lock().iter().any(|path| path.to_string_lossy().ends_with(suffix)), "{suffix}");
+    }
+    node.shutdown().await;
 }

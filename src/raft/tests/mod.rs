@@ -33,7 +33,7 @@ use crate::persist::snapshot::{self, Snapshots};
 use crate::persist::tests::{DIR, open};
 use crate::proto::peer;
 use crate::state::Response;
-use crate::storage::fs::{Disk as _, Faults, SimDisk};
+use crate::storage::fs::{Disk, Faults, SimDisk};
 use crate::storage::wal::{WalOptions, WalState};
 use crate::watch;
 
@@ -102,7 +102,7 @@ fn meter() -> Meter {
     Meter::new(metrics(), Clock::system(), Duration::MAX)
 }
 
-fn open_wal(disk: Arc<SimDisk>) -> (Arc<Wal>, WalState) {
+fn open_wal(disk: Arc<dyn Disk>) -> (Arc<Wal>, WalState) {
     disk.create_dir_all(Path::new("/log")).unwrap();
     let (wal, recovered) = Wal::open(disk, Path::new("/log"), WalOptions::in_memory(Clock::system())).unwrap();
     (Arc::new(wal), recovered)
@@ -179,7 +179,7 @@ async fn node(disk: Arc<SimDisk>, session: u64) -> Arc<Node> {
 }
 
 async fn node_with(
-    disk: Arc<SimDisk>,
+    disk: Arc<dyn Disk>,
     session: u64,
     snapshots: Snapshots,
     configure: impl FnOnce(&mut Options),
@@ -191,7 +191,7 @@ async fn node_with(
 
 /// Starts a node without waiting for a leader.
 async fn start_node(
-    disk: Arc<SimDisk>,
+    disk: Arc<dyn Disk>,
     session: u64,
     snapshots: Snapshots,
     configure: impl FnOnce(&mut Options),
@@ -200,7 +200,7 @@ async fn start_node(
 }
 
 async fn start_node_with_parts(
-    disk: Arc<SimDisk>,
+    disk: Arc<dyn Disk>,
     session: u64,
     snapshots: Snapshots,
     configure: impl FnOnce(&mut Options),

@@ -38,6 +38,11 @@ pub struct View {
 }
 
 impl View {
+    /// Returns the version of `key` that was written at exactly `revision`, if the index has it.
+    pub fn indexed_version(&self, key: &[u8], revision: crate::proto::Revision) -> Option<crate::proto::Version> {
+        self.index.get(key)?.version_before(revision.successor()).filter(|version| version.revision() == revision)
+    }
+
     /// Returns the view's revision.
     pub fn revision(&self) -> i64 {
         self.revision

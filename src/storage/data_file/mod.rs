@@ -11,7 +11,10 @@ mod cache;
 mod entry_blocks;
 pub mod format;
 mod garbage;
+pub mod peer_records;
 mod reader;
+pub mod rebuild;
+mod repair;
 mod salvage;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -32,6 +35,7 @@ use rustix::process::{Resource, getrlimit};
 use self::cache::Cache;
 pub use self::entry_blocks::EntryBlocks;
 pub use self::format::{FileMeta, invalid};
+use self::peer_records::RecordPeers;
 pub use self::reader::DataFile;
 pub use self::salvage::Salvaged;
 pub use self::writer::{BlockWriter, Writer, estimate_stored_bytes, tombstone_bytes_max};
@@ -91,6 +95,10 @@ pub struct DataFiles {
     /// The data key and size of each file that has been opened or created, until it is deleted.
     keys: Mutex<BTreeMap<u64, (u64, u64)>>,
     corruption: OnceLock<String>,
+    /// The source of the records that are corrupt here, in a running member.
+    peers: Mutex<Option<Arc<dyn RecordPeers>>>,
+    /// True if reads bypass the page cache.
+    is_uncached: bool,
     /// The owning member. Its records may be read on the threads of a host program.
     scope: MemberScope,
 }
@@ -164,6 +172,8 @@ impl DataFiles {
             unused: Mutex::default(),
             keys: Mutex::default(),
             corruption: OnceLock::new(),
+            peers: Mutex::default(),
+            is_uncached: false,
             scope: MemberScope::current(),
         }
     }
@@ -281,6 +291,11 @@ impl DataFiles {
         }
     }
 
+    /// Makes reads and rewrites fetch corrupt records from `peers`.
+    pub fn set_peers(&self, peers: Arc<dyn RecordPeers>) {
+        *self.peers.lock() = Some(peers);
+    }
+
     /// Returns the first failure to read a needed record. The member must stop after one.
     pub fn corruption(&self) -> Option<&str> {
         self.corruption.get().map(String::as_str)
@@ -290,21 +305,28 @@ impl DataFiles {
         if let Some(handle) = self.handles.lock().get(meta.number) {
             return Ok(handle);
         }
-        let handle = self.disk.open(&self.path.join(meta.name()), OpenMode::Read)?;
+        let path = self.path.join(meta.name());
+        let handle =
+            if self.is_uncached { self.disk.open_uncached(&path) } else { self.disk.open(&path, OpenMode::Read) }?;
         self.handles.lock().insert(meta.number, handle.clone(), 1);
         Ok(handle)
+    }
+
+    /// Makes the next start verify the file `path`, and repair it before it starts Raft.
+    fn mark_suspect(&self, path: &Path) {
+        let marked = self.enter().and_then(|_guard| {
+            self.disk.open(&path.with_extension(SUSPECT), OpenMode::Create)?;
+            self.disk.sync_dir(&self.path)
+        });
+        if let Err(error) = marked {
+            tracing::debug!(%error, "cannot mark a data file as suspect");
+        }
     }
 
     /// Stops the member because it cannot read the file `path`, and makes the next start verify it.
     fn report_corruption(&self, path: &Path, error: &io::Error) {
         let reason = self.corruption.get_or_init(|| {
-            let marked = self.enter().and_then(|_guard| {
-                self.disk.open(&path.with_extension(SUSPECT), OpenMode::Create)?;
-                self.disk.sync_dir(&self.path)
-            });
-            if let Err(error) = marked {
-                tracing::debug!(%error, "cannot mark a data file as suspect");
-            }
+            self.mark_suspect(path);
             format!(
                 "cannot read a data file: {error}. A member of a cluster fetches the data from its peers at the next \
                  start. For a single member, restore a backup or run `kelson recover`"
@@ -334,13 +356,15 @@ pub fn with_path(path: &Path, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), FileError { path: path.to_owned(), source: error })
 }
 
-/// Returns true if `error` shows that stored data is corrupt or missing. A lack of resources, of a
-/// permission or of a key says nothing about the data, and neither does a newer format.
+/// Returns true if `error` shows that stored data is corrupt or missing. Any other error, such as a
+/// timeout or the lack of a key, says nothing about the data.
 pub fn is_data_loss(error: &io::Error) -> bool {
-    use io::ErrorKind::{Other, PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull, Unsupported};
-    !super::fs::is_transient(error)
-        && !matches!(
-            error.kind(),
-            Other | PermissionDenied | QuotaExceeded | ReadOnlyFilesystem | StorageFull | Unsupported
-        )
+    use io::ErrorKind::{InvalidData, NotFound, Other, UnexpectedEof};
+    match error.kind() {
+        InvalidData | NotFound | UnexpectedEof => !super::fs::is_transient(error),
+        // This kind wraps the errors of other files, such as the key file.
+        Other => false,
+        _ => std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source())
+            .any(|cause| cause.downcast_ref().is_some_and(crate::base::os::fs::is_media_error)),
+    }
 }

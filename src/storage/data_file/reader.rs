@@ -21,7 +21,7 @@ use crate::storage::encryption::{self, DataKey};
 use crate::storage::fs::is_transient;
 
 /// The memory of a cached block beyond its items.
-const CACHE_OVERHEAD_BYTES: usize = 160;
+pub(super) const CACHE_OVERHEAD_BYTES: usize = 160;
 /// The size of one read of a sequential scan.
 const SCAN_BYTES: u64 = 256 << 10;
 /// A read that lacks a descriptor or memory is retried for ten seconds.
@@ -127,9 +127,16 @@ pub struct DataFile {
 impl DataFile {
     /// Opens a file that a manifest names. Reads only its header and its block index.
     pub fn open(dir: &Arc<DataFiles>, meta: FileMeta) -> io::Result<Arc<Self>> {
-        let frames = Frames::open(dir, meta)?;
+        Self::from_frames(Frames::open(dir, meta)?)
+    }
+
+    pub(super) fn from_frames(frames: Frames) -> io::Result<Arc<Self>> {
         let index = frames.read_index()?;
-        dir.keys.lock().insert(meta.number, (frames.key.as_ref().map_or(0, |key| key.id()), frames.end()));
+        frames
+            .dir
+            .keys
+            .lock()
+            .insert(frames.meta.number, (frames.key.as_ref().map_or(0, |key| key.id()), frames.end()));
         Ok(Arc::new(Self {
             frames,
             index,
@@ -179,11 +186,24 @@ impl DataFile {
         self.index.record_count()
     }
 
-    /// Returns the versions in entry block `number` that are not in the bitmap `omitted`. A failure
-    /// stops the member.
+    /// Returns the versions in entry block `number` that are not in the bitmap `omitted`.
     pub fn read_versions(&self, number: usize, omitted: &[u8]) -> io::Result<Vec<Version>> {
-        let entries = self.require(|| self.entries(number, None, omitted))?;
-        Ok(entries.into_iter().map(|(_, version)| version).collect())
+        if let Ok(entries) = self.entries(number, None, omitted) {
+            return Ok(entries.into_iter().map(|(_, version)| version).collect());
+        }
+        // These reads retry, ask the peers, and stop the member if that fails too.
+        let mut records = Vec::new().into_iter();
+        let mut versions = Vec::new();
+        for ordinal in self.index.ordinals(number).filter(|ordinal| !is_dead(omitted, *ordinal)) {
+            let revision = self.index.revision(ordinal);
+            let mut found = records.find(|(version, _): &(Version, Record)| version.revision() == revision);
+            if found.is_none() {
+                records = self.read_from(revision)?.into_iter();
+                found = records.next();
+            }
+            versions.push(found.expect("a read starts at its revision").0);
+        }
+        Ok(versions)
     }
 
     /// Returns true if the file lacks the current key.
@@ -199,12 +219,16 @@ impl DataFile {
     /// Returns the total size of the live records, without compression.
     pub fn live_record_bytes(&self) -> io::Result<u64> {
         let mut bytes = 0;
-        self.for_each_entry(&self.dead(), &mut EntryBlocks::new(), |_, version| bytes += u64::from(version.size))?;
-        Ok(bytes)
+        let read =
+            self.for_each_entry(&self.dead(), &mut EntryBlocks::new(), |_, version| bytes += u64::from(version.size));
+        if read.as_ref().is_err_and(is_data_loss) {
+            self.mark_damaged();
+        }
+        read.map(|_| bytes)
     }
 
-    /// Records that the file is missing or corrupt. The flusher then rewrites it, which stops the
-    /// member if a live record is affected.
+    /// Records that the file is missing or corrupt. The flusher then rewrites it, with the peers'
+    /// copies of the live records that are affected.
     pub fn mark_damaged(&self) {
         self.is_damaged.store(true, Ordering::Release);
     }
@@ -267,15 +291,21 @@ impl DataFile {
             .ok_or_else(|| self.corrupt_block(number))
     }
 
+    /// Reads and parses record block `number`.
+    pub(super) fn read_records(&self, number: usize) -> io::Result<Vec<(Version, Record)>> {
+        self.parse_records(number, &self.read_block(number)?)
+    }
+
     fn has_revisions<'a>(&self, number: usize, versions: impl Iterator<Item = &'a Version>) -> bool {
         versions.map(Version::revision).eq(self.index.ordinals(number).map(|ordinal| self.index.revision(ordinal)))
     }
 
     /// Returns the records of one block, starting at the first with at least revision `from`, which
-    /// must not be after the last. Bypasses the cache. A failure stops the member.
+    /// must not be after the last. Bypasses the cache. Of a corrupt block, it may return only a prefix.
     pub fn read_from(&self, from: Revision) -> io::Result<Vec<(Version, Record)>> {
-        let number = self.index.block_of(self.index.find(from).unwrap_or_else(|next| next));
-        let mut records = self.require(|| self.parse_records(number, &self.read_block(number)?))?;
+        let ordinal = self.index.find(from).unwrap_or_else(|next| next);
+        let read = self.retry(|| self.read_records(self.index.block_of(ordinal)));
+        let mut records = read.or_else(|error| self.read_from_peers(ordinal, error))?;
         records.retain(|(version, _)| version.revision() >= from);
         Ok(records)
     }
@@ -290,8 +320,8 @@ impl DataFile {
         Ok(())
     }
 
-    /// Runs a read without which the member cannot continue, and stops the member if it fails.
-    pub fn require<T>(&self, read: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    /// Repeats a read that lacks a descriptor or memory.
+    pub(super) fn retry<T>(&self, read: impl Fn() -> io::Result<T>) -> io::Result<T> {
         let mut result = read();
         for _ in 0..RETRIES_MAX {
             if !result.as_ref().is_err_and(|error| is_transient(error)) {
@@ -301,7 +331,7 @@ impl DataFile {
             std::thread::sleep(RETRY_DELAY);
             result = read();
         }
-        result.inspect_err(|error| self.frames.dir.report_corruption(&self.path(), error))
+        result
     }
 
     /// Returns the number, first revision and CRC-32 of each entry block.
@@ -358,9 +388,19 @@ impl DataFile {
 
     /// Verifies every byte of the file, as the next start would find it. Bypasses the cache.
     pub fn verify(&self) -> io::Result<()> {
+        self.verify_reopened(false)
+    }
+
+    /// Like [`DataFile::verify`], but also bypasses the page cache.
+    pub fn verify_uncached(&self) -> io::Result<()> {
+        self.verify_reopened(true)
+    }
+
+    fn verify_reopened(&self, is_uncached: bool) -> io::Result<()> {
         // The open descriptor may belong to a file that has been deleted or replaced.
         let Frames { dir, meta, .. } = &self.frames;
-        let reopened = DataFiles::new(dir.disk.clone(), dir.path.clone(), dir.options.clone());
+        let reopened =
+            DataFiles { is_uncached, ..DataFiles::new(dir.disk.clone(), dir.path.clone(), dir.options.clone()) };
         let file = Self::open(&if dir.temporary.is_some() { dir.clone() } else { Arc::new(reopened) }, *meta)?;
         let mut next = 0;
         while next < file.index.block_count() {
@@ -416,7 +456,8 @@ impl RecordSource for DataFile {
     }
 
     fn read(&self, version: &Version) -> io::Result<Record> {
-        self.require(|| self.read_cached(version, |range| self.frames.read(range)))
+        self.retry(|| self.read_cached(version, |range| self.frames.read(range)))
+            .or_else(|error| self.read_version_from_peers(version, error))
     }
 }
 

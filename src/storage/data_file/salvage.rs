@@ -1,8 +1,10 @@
-//! Reads what is left of a corrupt data file, for `kelson recover`.
+//! Reads what is left of a corrupt data file, for `kelson recover` and for a repair at a start.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
+
+use prost::Message;
 
 use super::format::{self, Item};
 use super::garbage::is_dead;
@@ -28,7 +30,7 @@ impl DataFile {
     /// # Errors
     /// Fails if `visit` does, or on an error that does not show data loss.
     pub fn salvage(dir: &Arc<DataFiles>, meta: FileMeta, dead: &[u8], visit: Visitor<'_>) -> io::Result<()> {
-        let Some(file) = unless_lost(Self::open(dir, meta))? else { return salvage_prefix(dir, meta, dead, visit) };
+        let Some(file) = open_despite_header(dir, meta)? else { return salvage_prefix(dir, meta, dead, visit) };
         let mut entries = BTreeMap::new();
         for (number, ..) in file.entry_blocks() {
             let found = unless_lost(file.entries(number, None, dead))?.into_iter().flatten();
@@ -47,6 +49,17 @@ impl DataFile {
         }
         Ok(())
     }
+}
+
+/// Opens a file whose block index is intact. A corrupt header most likely held the current key, and
+/// the checksum of the block index shows whether it did.
+fn open_despite_header(dir: &Arc<DataFiles>, meta: FileMeta) -> io::Result<Option<Arc<DataFile>>> {
+    let frames = unless_lost(Frames::open(dir, meta))?.unwrap_or_else(|| {
+        let key = dir.key();
+        let key_bytes = key.as_ref().map_or(0, |key| key.wrapped().encoded_len());
+        Frames { dir: dir.clone(), meta, key, start: (format::PREAMBLE.len() + format::FRAME_BYTES + key_bytes) as u64 }
+    });
+    unless_lost(DataFile::from_frames(frames))
 }
 
 /// Follows the frames of a file without a block index, up to the first that is corrupt.
@@ -77,7 +90,7 @@ fn salvage_prefix(dir: &Arc<DataFiles>, meta: FileMeta, dead: &[u8], visit: Visi
     visit(Salvaged::Unknown(reached, meta.last_revision))
 }
 
-fn unless_lost<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub(super) fn unless_lost<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if is_data_loss(&error) => Ok(None),
         result => result.map(Some),

@@ -15,6 +15,7 @@ mod real;
 mod sim;
 #[cfg(test)]
 mod tests;
+mod uncached;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -112,6 +113,10 @@ pub trait Disk: Send + Sync + 'static {
     /// Opens a file. Fails with `NotFound` if the file is missing or, for [`OpenMode::Create`], if
     /// its directory is.
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>>;
+    /// Like [`OpenMode::Read`], but reads go to the device if the system has a way to do that.
+    fn open_uncached(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        self.open(path, OpenMode::Read)
+    }
     /// Like [`OpenMode::Create`], for a potentially large file that is written sequentially and not
     /// read soon. Writes, and their errors, may be deferred until the file is synced or read
     /// through this handle.
@@ -346,7 +351,11 @@ pub fn parent_of(path: &Path) -> &Path {
 
 /// Reads the entire content of a small file.
 pub fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
-    let file = disk.open(path, OpenMode::Read)?;
+    read_all(&*disk.open(path, OpenMode::Read)?)
+}
+
+/// Like [`read`], for an open file.
+pub fn read_all(file: &dyn File) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; file.len()? as usize];
     let read = file.read_at(0, &mut bytes)?;
     bytes.truncate(read);

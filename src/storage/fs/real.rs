@@ -9,6 +9,7 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
 use super::direct_writer::DirectWriter;
+use super::uncached::UncachedFile;
 use super::{Disk, File, FileStat, Kind, Lock, OpenMode, Space};
 use crate::base::{os, pending_io};
 
@@ -48,6 +49,10 @@ impl Disk for RealDisk {
             OpenMode::Create => options.write(true).create(true).truncate(true),
         };
         Ok(Arc::new(RealFile(options.open(path)?)))
+    }
+
+    fn open_uncached(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        Ok(Arc::new(UncachedFile::open(path)?))
     }
 
     fn create_sequential(&self, path: &Path) -> io::Result<Arc<dyn File>> {

@@ -47,7 +47,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
-use rustix::io::Errno;
 
 use self::index::EntryIndex;
 use self::offsets::EntryLocation;
@@ -308,9 +307,9 @@ fn io_error<'a>(operation: &'static str, path: &'a Path) -> impl FnOnce(io::Erro
 /// Returns a `map_err` adapter for a read at `offset`. EIO counts as corruption, because an
 /// unreadable sector loses data just as an altered one does.
 fn read_error<'a>(path: &'a Path, offset: u64) -> impl FnOnce(io::Error) -> Error + 'a {
-    move |source| match Errno::from_io_error(&source) {
-        Some(Errno::IO) => recover::corrupt_at(path, offset, format!("the disk cannot read it ({source})")),
-        _ => io_error("read", path)(source),
+    move |source| match crate::base::os::fs::is_media_error(&source) {
+        true => recover::corrupt_at(path, offset, format!("the disk cannot read it ({source})")),
+        false => io_error("read", path)(source),
     }
 }
 

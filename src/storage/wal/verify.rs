@@ -1,11 +1,13 @@
-//! Verifies the files of a running WAL, bypassing its cache. Called by `maintenance::supervisor`.
+//! Verifies the files of a running WAL, bypassing its cache. Called by `maintenance`.
 
 use std::io::ErrorKind;
+use std::path::Path;
+use std::sync::Arc;
 
 use super::format::{SEGMENT_HEADER_BYTES, SegmentHeader};
 use super::recover::corrupt_at;
 use super::segment::Segment;
-use super::{Error, Wal, io_error, read_entries, read_error};
+use super::{Error, LogEntry, Wal, io_error, read_entries, read_error, segment_index};
 use crate::storage::fs::OpenMode;
 
 /// Corruption in a segment that is still in use.
@@ -44,12 +46,39 @@ impl Wal {
         Err(Corruption { error, purge_index: (!is_active).then(|| state.index.last_in_segment(segment.number())) })
     }
 
+    /// Reads about `bytes_max` bytes of entries from `start` on, bypassing the page cache too. Omits
+    /// the entries in the partly filled last page. Blocks.
+    ///
+    /// # Errors
+    /// See [`Wal::read`].
+    pub fn read_uncached(&self, start: u64, bytes_max: usize) -> Result<Vec<LogEntry>, Error> {
+        let state = self.0.shared.state.lock();
+        state.check_readable(start)?;
+        let locations = state.index.written(start, bytes_max);
+        let mut segments = state.segments.clone();
+        drop(state);
+        segments.retain(|number, _| locations.iter().any(|location| location.position.segment() == *number));
+        let reopened = segments.values_mut().try_for_each(|segment| {
+            let path = segment.path.clone();
+            let file = self.0.disk.open_uncached(&path).map_err(open_error(&path))?;
+            *segment = Arc::new(Segment { header: segment.header, path, file, key: segment.key.clone() });
+            Ok(())
+        });
+        let mut entries = Vec::new();
+        let read = reopened.and_then(|()| read_entries(&locations, &segments, &[], &mut entries));
+        // A concurrent purge may have recycled the file.
+        self.0.shared.state.lock().check_readable(start)?;
+        if let Err(Error::Damaged { file, .. }) = &read
+            && let Err(error) = segment_index::remove(&*self.0.disk, file)
+        {
+            tracing::warn!(%error, file = %file.display(), "cannot remove the index of a corrupt WAL segment");
+        }
+        read.map(|()| entries)
+    }
+
     fn verify_header(&self, segment: &Segment) -> Result<(), Error> {
         let path = &segment.path;
-        let file = self.0.disk.open(path, OpenMode::Read).map_err(|error| match error.kind() {
-            ErrorKind::NotFound => corrupt_at(path, 0, "the file is missing".to_owned()),
-            _ => io_error("open", path)(error),
-        })?;
+        let file = self.0.disk.open(path, OpenMode::Read).map_err(open_error(path))?;
         let bytes = file.len().map_err(read_error(path, 0))?;
         if bytes < segment.header.bytes {
             return Err(corrupt_at(path, bytes, "the file is truncated".to_owned()));
@@ -60,5 +89,12 @@ impl Wal {
             Ok(header) if header.epoch == segment.header.epoch => Ok(()),
             _ => Err(corrupt_at(path, 0, "the header has changed".to_owned())),
         }
+    }
+}
+
+fn open_error(path: &Path) -> impl FnOnce(std::io::Error) -> Error {
+    move |error| match error.kind() {
+        ErrorKind::NotFound => corrupt_at(path, 0, "the file is missing".to_owned()),
+        _ => io_error("open", path)(error),
     }
 }

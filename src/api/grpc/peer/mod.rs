@@ -353,6 +353,14 @@ service_impl!(
             Ok(Response::new(peer::BarrierResponse { index }))
         }
 
+        async fn records(
+            &self,
+            request: Request<peer::RecordsRequest>,
+        ) -> Result<Response<peer::RecordsResponse>, Status> {
+            self.admit(request.get_ref().envelope.as_ref(), request.get_ref()).await?;
+            self.node.handle_records(request.get_ref()).await.map(Response::new).map_err(|error| failure_status(&error))
+        }
+
         async fn confirm(
             &self,
             request: Request<peer::ConfirmRequest>,

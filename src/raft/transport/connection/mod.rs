@@ -111,6 +111,7 @@ unary_requests! {
     VoteRequest "Vote" peer::VoteResponse;
     TransferLeaderRequest "TransferLeader" peer::TransferLeaderResponse;
     BarrierRequest "Barrier" peer::BarrierResponse;
+    RecordsRequest "Records" peer::RecordsResponse;
     ConfirmRequest "Confirm" peer::ConfirmResponse;
     ReadIndexRequest "ReadIndex" peer::ReadIndexResponse;
     ProposeRequest "Propose" peer::ProposeResponse;

@@ -6,7 +6,8 @@
 //!
 //! The intact WAL still holds the member's votes and unpurged entries. Only the state up to the
 //! purge point is missing. That state is committed and identical on all members, so any snapshot
-//! that reaches the purge point will do. This repair needs no flag.
+//! that reaches the purge point will do. This repair needs no flag. It is the fallback for the
+//! cases in which the peers cannot supply the lost [`records`] alone.
 //!
 //! # Corrupt WAL (`--resync-from-peers`)
 //!
@@ -22,6 +23,8 @@
 //!   rejects that log, or was already in the later term and would have rejected D. X may therefore
 //!   vote in that term again.
 //! - X casts no more votes in terms up to T.
+
+pub mod records;
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;
@@ -39,6 +42,7 @@ use super::network::{CHUNK_TIMEOUT, stream_snapshot};
 use super::peer_handler::confirm_secret;
 use super::transport::lineage::Lineage;
 use super::transport::{self, Dial, GROUP};
+use crate::base::blocking::Pool;
 use crate::persist::manifest::Manifest;
 use crate::persist::snapshot::Snapshots;
 use crate::persist::snapshot::transfer::{self, Outgoing};
@@ -55,10 +59,15 @@ const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum interval between barrier entries committed at a peer's request.
 const BARRIER_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Maximum number of queued requests for records.
+const QUEUED_RECORD_READS_MAX: usize = 64;
+
 /// Rate limits that keep resync requests from costing more than one recovering member needs.
 pub(super) struct ResyncLimits {
     /// Held while a snapshot is being sent.
     send_permit: Arc<Semaphore>,
+    /// Reads records for peers. The clients' read threads may all be waiting for those peers.
+    record_reads: Pool,
     // Time of the last snapshot written for a peer.
     last_snapshot_at: Mutex<Option<Duration>>,
     // Time of the last barrier entry committed for a peer.
@@ -69,6 +78,7 @@ impl Default for ResyncLimits {
     fn default() -> Self {
         Self {
             send_permit: Arc::new(Semaphore::new(1)),
+            record_reads: Pool::new(1, QUEUED_RECORD_READS_MAX),
             last_snapshot_at: Mutex::default(),
             last_barrier_at: Mutex::default(),
         }
@@ -188,8 +198,12 @@ impl ResyncClient {
         {
             return Err(io::Error::other(format!("the peer has {theirs}, but this member's data belongs to {own}")));
         }
+        Ok(self.envelope(remote.member_id))
+    }
+
+    fn envelope(&self, to: u64) -> Envelope {
         let Self { cluster_id, member_id: from, secret, .. } = *self;
-        Ok(Envelope { cluster_id, from, to: remote.member_id, group: GROUP, secret })
+        Envelope { cluster_id, from, to, group: GROUP, secret }
     }
 
     /// Downloads a snapshot that includes entry `index` from the peer at `urls`, and verifies it.

@@ -1,5 +1,7 @@
 //! Tests of data files, and fixtures for the layers that read them.
 
+mod repair;
+
 use super::*;
 use crate::proto::{Put, Record, RecordSource, Revision, Version};
 use crate::storage::encryption;
@@ -263,4 +265,12 @@ fn distant_revisions_go_to_separate_files() {
     let records = [2, 1 << 32, 1 << 40].map(record);
     let files = write(&DataFiles::in_memory(), &records);
     assert_eq!((files.len(), read(&files)), (2, records.to_vec()));
+}
+
+#[test]
+fn only_known_errors_show_data_loss() {
+    use rustix::io::Errno;
+    let is_loss = |errno: Errno| is_data_loss(&with_path(Path::new("file"), errno.into()));
+    assert_eq!([Errno::IO, Errno::BADMSG, Errno::NOENT].map(is_loss), [true; 3]);
+    assert_eq!([Errno::TIMEDOUT, Errno::STALE, Errno::NOTCONN, Errno::BUSY, Errno::NXIO].map(is_loss), [false; 5]);
 }

@@ -1,16 +1,21 @@
 //! Replaces a member's corrupt data with a copy from its peers. Called during startup when recovery
 //! fails.
 //!
-//! If only the state is lost, fetching a snapshot is enough. If the WAL is lost, the member must
-//! also honour the votes and acknowledgements that it recorded there; `raft::resync` explains how.
+//! Damaged data files need only their lost records (`files`). Failing that, a snapshot replaces the
+//! state. If the WAL is lost, the member must also honour the votes and acknowledgements that it
+//! recorded there; `raft::resync` explains how.
+
+mod files;
+mod responder;
 
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::files::FileRepair;
 use super::cluster_guards::stored_lineage;
-use super::{identity, resync_responder};
+use super::identity;
 use crate::base::blocking;
 use crate::base::clock::Clock;
 use crate::bootstrap::Error;
@@ -23,17 +28,21 @@ use crate::raft::log_store;
 use crate::raft::resync::ResyncClient;
 use crate::raft::transport::Dial;
 use crate::storage::data_dir::DataDir;
+use crate::storage::data_file::peer_records::Unfetched;
 use crate::storage::fs::RealDisk;
 use crate::storage::wal::{Wal, WalOptions};
 use crate::tls::Transports;
 
 /// Number of times that all peers are tried.
 const ATTEMPTS: u32 = 60;
+/// Number of attempts in which an unavailable peer is no reason to copy a whole snapshot.
+const RECORD_ATTEMPTS: u32 = 10;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// This case is checked before anything is written, so that the failed start changes nothing.
 const NO_PEERS: &str = "--initial-cluster names no other member; if there are any, list them there";
 
-/// Fetches a snapshot that covers entry `index` from a peer in `--initial-cluster` or the manifest.
+/// Repairs the data files, or fetches a snapshot that covers entry `index`, from the peers in
+/// `--initial-cluster` or the manifest. May leave corrupt records to the running member.
 ///
 /// # Errors
 /// Fails if no peer provides one. The error includes `reason`, the original recovery failure.
@@ -62,15 +71,60 @@ pub async fn resync_state(
     let fetcher = Arc::new(ResyncClient::new(member_id, cluster_id, stored_lineage(&RealDisk, dir), dial.clone()));
     let snapshots = Snapshots::for_replacement(&data_dir, config.compresses_encrypted())?;
     snapshots.release_interrupted_repair(stored.as_ref())?;
-    let fetching = async {
-        let fetched = try_peers(&peers, &reason, |urls| fetcher.fetch(urls, index, &snapshots)).await;
-        let (from, manifest) = fetched
-            .map_err(|cause| Error::Recovery(format!("{reason}; no other member has sent its state ({cause})")))?;
-        commit(&snapshots, manifest).await?;
-        tracing::warn!(from, reason, "replaced the corrupt state with a snapshot from a peer");
-        Ok(())
+    let others = state.membership.nodes().filter(|(id, _)| **id != member_id);
+    let members: Vec<_> = others.map(|(id, member)| (*id, member.peer_urls.clone())).collect();
+    let files = match stored.filter(|_| state.index() >= index && !members.is_empty() && !config.force_new_cluster) {
+        Some(stored) => {
+            let snapshots = snapshots.clone();
+            let fetcher = fetcher.clone();
+            let plan = blocking::spawn(move || FileRepair::plan(snapshots, fetcher, members, stored));
+            plan.await.map_err(io::Error::other)??
+        }
+        None => None,
     };
-    resync_responder::serve_during(config, transports, &fetcher, fetching).await
+    let repairing =
+        repair_state(files.clone(), &peers, &reason, &snapshots, |urls| fetcher.fetch(urls, index, &snapshots));
+    responder::serve_during(config, transports, &fetcher, files, repairing).await
+}
+
+/// Retries until `files` are repaired, or `fetch` has returned a peer's snapshot.
+async fn repair_state<F: Future<Output = io::Result<Arc<Manifest>>>>(
+    mut files: Option<Arc<FileRepair>>,
+    peers: &[Vec<String>],
+    reason: &str,
+    snapshots: &Snapshots,
+    fetch: impl Fn(Vec<String>) -> F,
+) -> Result<(), Error> {
+    let mut cause = String::new();
+    for attempt in 0..ATTEMPTS {
+        if let Some(repair) = &files {
+            let Err(error) = repair.attempt(peers).await else { return Ok(()) };
+            cause = error.to_string();
+            match Unfetched::of(&error) {
+                Some(Unfetched::Unavailable) => {}
+                // A failed write is final, as in `commit`.
+                None if error.kind() != io::ErrorKind::InvalidData => {
+                    return Err(io::Error::new(error.kind(), format!("cannot repair a data file: {error}")).into());
+                }
+                _ => {
+                    tracing::warn!(cause, "cannot fetch the lost records alone; requesting a snapshot");
+                    files = None;
+                }
+            }
+        }
+        if files.is_none() || attempt >= RECORD_ATTEMPTS {
+            match try_each(peers, &fetch).await {
+                Ok((from, manifest)) => {
+                    commit(snapshots, manifest).await?;
+                    tracing::warn!(from, reason, "replaced the corrupt state with a snapshot from a peer");
+                    return Ok(());
+                }
+                Err(error) => cause = error,
+            }
+        }
+        pause(attempt, reason, &cause).await;
+    }
+    Err(Error::Recovery(format!("{reason}; no other member has sent its state ({cause})")))
 }
 
 /// Implements `--resync-from-peers`: quarantines the WAL and the state, and fetches a replacement
@@ -94,10 +148,11 @@ pub async fn resync_all(
     let data_dir = data_dir.unlock(&config.encryption)?;
     let Some((member_id, cluster_id)) = identity::load_ids(&data_dir)? else { return Err(Error::Recovery(reason)) };
     let fetcher = Arc::new(ResyncClient::new(member_id, cluster_id, stored_lineage(&RealDisk, dir), dial.clone()));
-    resync_responder::serve_during(
+    responder::serve_during(
         config,
         transports,
         &fetcher,
+        None,
         replace_all(config, &data_dir, member_id, reason, &fetcher),
     )
     .await
@@ -168,17 +223,35 @@ where
 {
     let mut last_error = NO_PEERS.to_owned();
     for attempt in 0..ATTEMPTS {
-        for urls in peers {
-            let from = urls.join(",");
-            match request(urls.clone()).await {
-                Ok(response) => return Ok((from, response)),
-                Err(error) => last_error = format!("{from}: {error}"),
-            }
+        match try_each(peers, &request).await {
+            Ok(response) => return Ok(response),
+            Err(error) => last_error = error,
         }
-        if attempt == 0 {
-            tracing::error!(reason, error = last_error, "local data is corrupt; requesting a copy from the peers");
-        }
-        tokio::time::sleep(RETRY_DELAY).await;
+        pause(attempt, reason, &last_error).await;
     }
     Err(last_error)
+}
+
+/// Like [`try_peers`], without retries.
+async fn try_each<T, F>(peers: &[Vec<String>], request: &impl Fn(Vec<String>) -> F) -> Result<(String, T), String>
+where
+    F: Future<Output = io::Result<T>>,
+{
+    let mut last_error = NO_PEERS.to_owned();
+    for urls in peers {
+        let from = urls.join(",");
+        match request(urls.clone()).await {
+            Ok(response) => return Ok((from, response)),
+            Err(error) => last_error = format!("{from}: {error}"),
+        }
+    }
+    Err(last_error)
+}
+
+/// Waits after a failed attempt, and logs the first one.
+async fn pause(attempt: u32, reason: &str, error: &str) {
+    if attempt == 0 {
+        tracing::error!(reason, error, "local data is corrupt; requesting a copy from the peers");
+    }
+    tokio::time::sleep(RETRY_DELAY).await;
 }

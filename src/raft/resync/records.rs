@@ -1,0 +1,210 @@
+//! Both sides of the `Records` call, with which a member fetches the records that are corrupt in its
+//! data files. The call needs no leader, because a revision's record is committed and never changes.
+
+use std::ops::Range;
+use std::sync::mpsc::sync_channel;
+use std::sync::{Arc, Weak};
+use std::thread::{self, ThreadId};
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tonic::Code;
+
+use super::ResyncClient;
+use crate::base::task;
+use crate::proto::etcdserverpb::HashKvResponse;
+use crate::proto::peer::{ConfirmRequest, Envelope, HashKvRequest, Lineage, RecordsRequest, RecordsResponse};
+use crate::proto::{Record, Revision, Version};
+use crate::raft::Node;
+use crate::raft::error::Error;
+use crate::raft::transport::{self, CallError, Peer, call_once};
+use crate::storage::data_file::DataFiles;
+use crate::storage::data_file::peer_records::{Fetched, RecordPeers, RecordRun, Unfetched, first_success, range_of};
+
+/// Allows for a large record on a slow link. An empty request with a short timeout comes first, so
+/// that a hung peer does not cost this much.
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl RecordsRequest {
+    fn new(envelope: Option<Envelope>, Range { start, end }: Range<Revision>) -> Self {
+        Self { envelope, start_main: start.main, start_sub: start.sub, end_main: end.main, end_sub: end.sub }
+    }
+
+    /// Returns the requested revisions.
+    pub(crate) fn range(&self) -> Range<Revision> {
+        Revision { main: self.start_main, sub: self.start_sub }..Revision { main: self.end_main, sub: self.end_sub }
+    }
+}
+
+fn response_of(RecordRun { range, items, compact_revision }: RecordRun, lineage: Option<Lineage>) -> RecordsResponse {
+    RecordsResponse { items: items.into(), end_main: range.end.main, end_sub: range.end.sub, compact_revision, lineage }
+}
+
+fn run_of(requested: &Range<Revision>, response: RecordsResponse) -> RecordRun {
+    let end = requested.end.min(Revision { main: response.end_main, sub: response.end_sub });
+    RecordRun { range: requested.start..end, items: response.items.into(), compact_revision: response.compact_revision }
+}
+
+impl From<CallError> for Unfetched {
+    fn from(failure: CallError) -> Self {
+        tracing::debug!(%failure, "a request for records failed");
+        let lasting = [Code::Unimplemented, Code::FailedPrecondition, Code::PermissionDenied];
+        match failure {
+            CallError::Unknown(status) if lasting.contains(&status.code()) => Self::Lacking,
+            _ => Self::Unavailable,
+        }
+    }
+}
+
+/// Returns true if a state at the main revision `revision` has applied all of `range`.
+pub fn is_applied(range: &Range<Revision>, revision: i64) -> bool {
+    range.end <= Revision { main: revision.saturating_add(1), sub: 0 }
+}
+
+impl Node {
+    /// Returns this member's live records in the requested range, up to a size limit.
+    ///
+    /// # Errors
+    /// Fails if the member is behind or busy, or on an I/O error.
+    pub async fn handle_records(&self, request: &RecordsRequest) -> Result<RecordsResponse, Error> {
+        let mut run = RecordRun::new(request.range());
+        if run.range.is_empty() {
+            return Ok(response_of(run, None));
+        }
+        let to_fatal = |error: std::io::Error| Error::Fatal(error.to_string());
+        let store = self.store().clone();
+        let applied = store.revision();
+        let mut files = store.files();
+        match files.last().map(|file| file.last_revision()).filter(|last| *last >= run.range.start) {
+            // A flush always ends with a complete main revision.
+            Some(last) => run.range.end = run.range.end.min(Revision { main: last.main + 1, sub: 0 }),
+            None if is_applied(&run.range, applied) => {
+                self.storage.flusher.commit().await.map_err(to_fatal)?;
+                files = store.files();
+            }
+            None => return Err(Error::Fatal(format!("this member has applied only revision {applied}"))),
+        }
+        let read = self.resync_limits.record_reads.run(move || {
+            files.iter().try_for_each(|file| file.serve(&mut run))?;
+            // Read last, so that it accounts for every record that was found dead.
+            run.compact_revision = store.compact_revision();
+            Ok(run)
+        });
+        let run = read.await.map_err(|_| Error::TooManyRequests)?.map_err(to_fatal)?;
+        Ok(response_of(run, self.identity.lineage.borrow().clone()))
+    }
+}
+
+/// Lets the threads that read data files call the peers, through the Raft thread.
+pub(in crate::raft) struct RecordFetcher {
+    node: Weak<Node>,
+    runtime: Handle,
+    raft_thread: ThreadId,
+}
+
+impl RecordFetcher {
+    /// Connects `dir` to the peers of `node`, which dangles during the start. Must be called on the
+    /// Raft thread. Does nothing in a simulation, which has no thread that could wait.
+    pub fn attach(dir: &DataFiles, node: Weak<Node>) {
+        if !cfg!(feature = "simulation") {
+            dir.set_peers(Arc::new(Self { node, runtime: Handle::current(), raft_thread: thread::current().id() }));
+        }
+    }
+
+    fn ask(&self, peer: Arc<Peer>, range: Range<Revision>) -> Result<RecordRun, Unfetched> {
+        let call = async move {
+            let request = |range| RecordsRequest::new(peer.envelope(), range);
+            peer.call_control(peer.response_timeout, &request(Range::default())).await?;
+            Ok(run_of(&range, peer.call_entries(CALL_TIMEOUT, &request(range.clone())).await?))
+        };
+        let (sender, receiver) = sync_channel(1);
+        let _call = task::spawn_on(&self.runtime, async move {
+            let result = tokio::time::timeout(CALL_TIMEOUT, call).await;
+            // The caller may have stopped waiting.
+            drop(sender.send(result.unwrap_or(Err(Unfetched::Unavailable))));
+        })
+        .abort_on_drop();
+        // The timeout breaks a deadlock, should the Raft thread wait for a lock of the caller.
+        receiver.recv_timeout(2 * CALL_TIMEOUT).unwrap_or(Err(Unfetched::Offline))
+    }
+}
+
+impl RecordPeers for RecordFetcher {
+    fn fetch(&self, wanted: &[Revision]) -> Fetched {
+        let node = self.node.upgrade().ok_or(Unfetched::Offline)?;
+        let mut peers: Vec<_> = node.member_ids().into_iter().filter_map(|id| node.peers.get(id)).collect();
+        if peers.is_empty() {
+            return Err(Unfetched::Lacking);
+        }
+        if node.storage.snapshots.has_stopped() || thread::current().id() == self.raft_thread {
+            return Err(Unfetched::Offline);
+        }
+        peers.sort_by_cached_key(|peer| peer.time_since_response().unwrap_or(Duration::MAX));
+        let view = node.store().view();
+        drop(node);
+        let verify = |version: &Version, record: &Record| match view.indexed_version(record.key(), version.revision()) {
+            Some(indexed) if indexed == *version => Ok(()),
+            // The caller has an older view.
+            None if version.main <= view.compact_revision() => Err(Unfetched::Compacted),
+            _ => Err(Unfetched::Lacking),
+        };
+        first_success(peers.into_iter().map(|peer| self.ask(peer, range_of(wanted))?.select(wanted, verify)))
+    }
+}
+
+impl ResyncClient {
+    /// Returns the envelope for the member at `urls`, if it serves records. `id` is its ID in the
+    /// manifest, which is needed if that member is repairing its files too.
+    ///
+    /// # Errors
+    /// Fails if the member does not respond, or belongs to an earlier release or another history.
+    pub async fn reach(&self, id: Option<u64>, urls: &[String]) -> Result<Envelope, Unfetched> {
+        let reported = self.envelope_to(urls.to_vec()).await.ok();
+        let envelope = reported.or(id.map(|id| self.envelope(id))).ok_or(Unfetched::Unavailable)?;
+        let request = RecordsRequest::new(Some(envelope), Range::default());
+        call_once(self.dial.clone(), urls.to_vec(), &request, transport::first_response_timeout(&*self.dial)).await?;
+        Ok(envelope)
+    }
+
+    /// Fetches a prefix of `range` from a member that has been [reached](ResyncClient::reach).
+    ///
+    /// # Errors
+    /// See [`ResyncClient::reach`].
+    pub async fn records(&self, to: Envelope, urls: &[String], range: Range<Revision>) -> Result<RecordRun, Unfetched> {
+        let request = RecordsRequest::new(Some(to), range.clone());
+        let response = call_once(self.dial.clone(), urls.to_vec(), &request, CALL_TIMEOUT).await?;
+        match self.lineage.as_ref().zip(response.lineage.as_ref()) {
+            Some((own, theirs)) if own.conflicts_with(theirs) => Err(Unfetched::Lacking),
+            _ => Ok(run_of(&range, response)),
+        }
+    }
+
+    /// Returns a running member's `HashKV` at `revision`.
+    ///
+    /// # Errors
+    /// Fails if the member does not respond, or lacks that revision.
+    pub async fn hash(&self, to: Envelope, urls: &[String], revision: i64) -> Result<HashKvResponse, Unfetched> {
+        let request = HashKvRequest { envelope: Some(to), revision };
+        match call_once(self.dial.clone(), urls.to_vec(), &request, CALL_TIMEOUT).await {
+            Err(CallError::Unknown(status)) if status.code() == Code::OutOfRange => Err(Unfetched::Compacted),
+            response => Ok(response?),
+        }
+    }
+
+    /// Returns true if `envelope` is for this member, and its sender, whose address in the
+    /// membership is `urls`, confirms the secret. See `guards::peer_auth`.
+    pub async fn authenticate(&self, envelope: &Envelope, urls: &[String]) -> bool {
+        if (envelope.cluster_id, envelope.to) != (self.cluster_id, self.member_id) {
+            return false;
+        }
+        let own = Some(self.envelope(envelope.from));
+        let request = ConfirmRequest { envelope: own, shown: Some(envelope.secret), ..ConfirmRequest::default() };
+        let response = call_once(self.dial.clone(), urls.to_vec(), &request, transport::response_timeout(&*self.dial));
+        response.await.is_ok_and(|response| response.is_own == Some(true))
+    }
+
+    /// Builds this member's response to a peer's request for records.
+    pub fn respond(&self, run: RecordRun) -> RecordsResponse {
+        response_of(run, self.lineage.clone())
+    }
+}
