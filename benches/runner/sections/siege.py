@@ -3,13 +3,36 @@
 import math
 import os
 import subprocess
+import time
 
 from .. import host
-from ..cluster import form
+from ..cluster import Member, form
 from ..results import MEMORY, Samples
 from ..trial import Trial
 
 PERIODS = 6
+MEMORY_LIMIT_MIB = 256
+SAMPLE_SECONDS = 0.02
+
+
+def term(members: list[Member]) -> int:
+    return max(int(member.call("maintenance/status")["raftTerm"]) for member in members)
+
+
+def run_and_sample(command: list[str], members: list[Member]) -> tuple[int, float]:
+    """Returns the command's exit status, and the peak anonymous memory of any member in MiB."""
+    deadline = time.monotonic() + host.COMMAND_TIMEOUT_SECONDS
+    peak_mb = 0.0
+    with subprocess.Popen(command) as process:
+        try:
+            while process.poll() is None:
+                if time.monotonic() > deadline:
+                    raise subprocess.TimeoutExpired(command, host.COMMAND_TIMEOUT_SECONDS)
+                peak_mb = max(peak_mb, *(host.memory_mb(member.pid, "RssAnon") for member in members))
+                time.sleep(SAMPLE_SECONDS)
+        finally:
+            process.kill()
+    return process.returncode, peak_mb * 1e6 / (1 << 20)
 
 
 def besiege(trial: Trial, *arguments: str, pinned: bool = False) -> Samples:
@@ -24,12 +47,24 @@ def besiege(trial: Trial, *arguments: str, pinned: bool = False) -> Samples:
             command = ["taskset", "--cpu-list", ",".join(others), *command]
             for member in members:
                 member.launcher = ["taskset", "--cpu-list", first]
+        if trial.server != "etcd":
+            for member in members:
+                member.flags.append(f"--memory-limit={MEMORY_LIMIT_MIB}MiB")
         leader, _, _ = form(members)
         print(f"\n{trial.server}:\n", flush=True)
         command += [f"--pid={leader.pid}", leader.endpoint]
+        first_term = term(members)
+        status, peak_mib = run_and_sample(command, members)
         # Only the build under test has to pass.
-        done = subprocess.run(command, timeout=host.COMMAND_TIMEOUT_SECONDS, check=trial.server == "kelson")
-        yield "Exit status", "`jepsen siege`", done.returncode
+        if trial.server == "kelson":
+            elections = term(members) - first_term
+            summary = f"{elections} elections; the fullest member used {math.ceil(peak_mib)} of {MEMORY_LIMIT_MIB} MiB"
+            print(f"\n{summary}", flush=True)
+            if elections or peak_mib > MEMORY_LIMIT_MIB:
+                raise RuntimeError(summary)
+            if status:
+                raise subprocess.CalledProcessError(status, command)
+        yield "Exit status", "`jepsen siege`", status
         yield MEMORY, "Peak of the leader", host.memory_mb(leader.pid, "VmHWM")
 
 

@@ -71,10 +71,14 @@ def siege(output: str) -> str | None:
     elections = sum(int(row[2]) - int(row[1]) for row in rows)
     slowest = max(float(number) for row in rows for number in re.findall(r"[\d.]+", row[3]))
     failed = sum(int(row[4]) for row in rows)
-    return (
+    text = (
         f"{failed:,} failed requests and {elections} elections under {len(attacks)} kinds of load; "
         f"the slowest request took {slowest:,.0f} ms"
     )
+    peaks = re.findall(r"the fullest member used (\d+) of (\d+) MiB", output)
+    if not peaks:
+        return text
+    return f"{text}; the fullest member used {max(int(used) for used, _ in peaks):,} of {peaks[0][1]} MiB"
 
 
 def differential(output: str) -> str | None:
@@ -139,7 +143,7 @@ KNOWN_BUGS = Format(
 )
 UPGRADE = Format(upgrade)
 # An inconclusive siege also fails, because that verdict includes a server that never recovers.
-SIEGE = Format(siege, failure=r".*returned non-zero exit status 1\.")
+SIEGE = Format(siege, failure=r".*returned non-zero exit status 1\.|RuntimeError: \d+ elections")
 FAILED_TEST = r"test \S+ \.\.\. FAILED"
 CARGO_TEST = Format(
     figures(r"test result: \w+\. (\d+) passed; (\d+) failed", "{} passed, {} failed"), failure=FAILED_TEST
