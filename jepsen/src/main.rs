@@ -18,7 +18,9 @@ use jepsen::operator::{self, Action};
 use jepsen::plan::Plan;
 use jepsen::report::{RunDir, Verdict, campaign, overview};
 use jepsen::run::faults::FaultScenario;
-use jepsen::run::{chaos, crash, endurance, faults, load, migrate, prove, repair, shrink, single_member, suite};
+use jepsen::run::{
+    chaos, crash, endurance, faults, load, migrate, pressure, prove, repair, shrink, single_member, suite,
+};
 use jepsen::siege::{self, Attack};
 use jepsen::storage::Storage;
 use jepsen::target::Template;
@@ -92,8 +94,8 @@ enum Command {
         #[command(flatten)]
         run: RunArgs,
     },
-    /// Run a suite of cluster tests with faults: `smoke` (under ten minutes), `nightly` (two hours)
-    /// or `endurance` (for --time)
+    /// Run a suite of cluster tests with faults: `smoke` (under ten minutes), `nightly` (two hours),
+    /// `pressure` (about ten minutes) or `endurance` (for --time)
     #[command(after_help = SUITE_EXAMPLES)]
     Suite {
         /// The suite to run
@@ -101,7 +103,8 @@ enum Command {
         suite: SuiteName,
         #[command(flatten)]
         target: TargetArgs,
-        /// Run only these entries of smoke or nightly: printed numbers, workloads or `pipelined`
+        /// Run only these entries of smoke or nightly: printed numbers, workloads or `pipelined`.
+        /// For pressure: printed names, or `short`
         #[arg(long, value_delimiter = ',')]
         only: Vec<String>,
         /// Use mutual TLS for client and peer connections
@@ -285,6 +288,7 @@ const SUITE_EXAMPLES: &str = "Examples:
   jepsen suite smoke --binary target/debug/kelson --each 20s
   jepsen suite smoke --only 3,lease
   jepsen suite nightly --target etcd
+  jepsen suite pressure --only readers,garbage
   jepsen suite endurance --time 90m --members 3,5 --seed 7 --out runs/endurance-7
   jepsen suite endurance --time 8h --out runs/endurance-7      # resume after the stored runs
 
@@ -955,6 +959,8 @@ enum SuiteName {
     Smoke,
     /// Every workload five times, 90 s each
     Nightly,
+    /// Members with 256 MiB of memory and small disks, and a store that fills 70% of either
+    Pressure,
     /// Cycle through all workloads and faults for `--time`; resumes after any runs in `--out`
     Endurance,
 }
@@ -1038,13 +1044,20 @@ async fn run(command: Command) -> anyhow::Result<Verdict> {
         Command::Migrate { args } => migrate::run(args.options()?).await,
         Command::Run { run } => run_workloads(run).await,
         Command::Suite { suite, target, only, tls, seed, dirs, out, each, endurance } => {
+            if matches!(suite, SuiteName::Pressure) {
+                pressure::enter_mount_namespace()?;
+            }
             move_into_namespace()?;
             let template = Template { tls, ..target.template()? };
-            let (directories, mut supported) = (rules(dirs, &template), supported(&template));
+            let directories = rules(dirs, &template);
             let suite = match suite {
                 SuiteName::Smoke => suite::Suite::Smoke,
                 SuiteName::Nightly => suite::Suite::Nightly,
+                SuiteName::Pressure => {
+                    return pressure::run(pressure::Options { template, only, seed, each, out }).await;
+                }
                 SuiteName::Endurance => {
+                    let mut supported = supported(&template);
                     anyhow::ensure!(only.is_empty(), "--only does not apply to the endurance suite");
                     let EnduranceArgs { time, members, clients, rate, self_heal } = endurance;
                     if self_heal {
@@ -1072,6 +1085,7 @@ async fn run(command: Command) -> anyhow::Result<Verdict> {
                     .await;
                 }
             };
+            let supported = supported(&template);
             suite::run(suite::Options { suite, only, template, seed, directories, supported, each, out }).await
         }
         Command::Prove { only, binary, etcd, etcd_3_5_0, etcd_3_5_1, good, bad, out, list } => {

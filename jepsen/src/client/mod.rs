@@ -248,12 +248,17 @@ impl Client {
 
     /// Reads all keys at revision `at`, with pagination.
     pub async fn all_keys_at(&self, at: i64) -> Result<Vec<Kv>, Error> {
+        self.keys_between("\0", "\0", at).await
+    }
+
+    /// Reads the keys in `start..end` at revision `at`, with pagination.
+    pub async fn keys_between(&self, start: &str, end: &str, at: i64) -> Result<Vec<Kv>, Error> {
         let mut all = Vec::new();
-        let mut from: Bytes = Bytes::from_static(b"\0");
+        let mut from = bytes_of(start);
         loop {
             let request = pb::RangeRequest {
                 key: from.clone(),
-                range_end: Bytes::from_static(b"\0"),
+                range_end: bytes_of(end),
                 limit: PAGE_KEYS,
                 revision: at,
                 ..Default::default()

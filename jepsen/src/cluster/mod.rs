@@ -260,6 +260,11 @@ impl Cluster {
         self.run_dir.join(&log_name(member))
     }
 
+    /// Returns the directory that contains a member's data directory, `data`.
+    pub fn volume(&self, member: u32) -> PathBuf {
+        self.machine(member).lock().dir.path().to_owned()
+    }
+
     /// Returns the path of a member's libfaketime offset file.
     pub fn clock_file(&self, member: u32) -> PathBuf {
         self.run_dir.join(&clock_name(member))

@@ -24,7 +24,7 @@ use crate::check::watch::is_stalled;
 use crate::client::{Client, GUEST, ROOT};
 use crate::cluster::Cluster;
 use crate::history::files::{History, Plan};
-use crate::history::op::{Op, Outcome, Reply, Request};
+use crate::history::op::{Op, Outcome, Reply, Request, prefix_end};
 use crate::history::stream::first_gap;
 use crate::nemesis::{Nemesis, Windows};
 use crate::overload::OverloadMonitor;
@@ -40,6 +40,8 @@ use crate::workload::{Kind, permissions, reader};
 
 /// Default request timeout. A request that times out is indeterminate.
 pub const DEADLINE: Duration = Duration::from_secs(3);
+/// Prefix of the keys with which the pressure suite fills the store. No workload uses it.
+pub(super) const BALLAST_PREFIX: &str = "ballast/";
 /// Timeout of the final reads.
 const FINAL_DEADLINE: Duration = Duration::from_secs(15);
 /// Backoff after a failed or indeterminate request, because the server may be down.
@@ -156,7 +158,8 @@ pub async fn record(options: Options, cluster: Option<Arc<Cluster>>) -> anyhow::
         clients.push(Client::connect(endpoint, credentials, DEADLINE).await.with_context(|| endpoint.clone())?);
     }
     let base = clients[0].head().await?;
-    let mut left = clients[0].all_keys_at(base).await?;
+    let mut left = clients[0].keys_between("\0", BALLAST_PREFIX, base).await?;
+    left.extend(clients[0].keys_between(&prefix_end(BALLAST_PREFIX), "\0", base).await?);
     left.retain(|kv| !kv.key.starts_with(siege::PREFIX));
     anyhow::ensure!(left.is_empty(), "a run requires an empty store, but the key count is {}", left.len());
     let is_api = options.kind == Kind::Api;
@@ -453,7 +456,8 @@ pub(super) async fn final_reads(
     loop {
         let before = ops.len();
         for (node, client) in (0..).zip(clients) {
-            ops.push(run_state.send(client, FIRST_FINAL_READ_PROCESS + node, node, Request::HashKv(head)).await);
+            let client = client.clone().with_deadline(FINAL_DEADLINE);
+            ops.push(run_state.send(&client, FIRST_FINAL_READ_PROCESS + node, node, Request::HashKv(head)).await);
         }
         let late = run_state.now() > asked_from + RECOVER_MAX.as_nanos() as u64;
         let (round, members) = (&ops[before..], clients.len());

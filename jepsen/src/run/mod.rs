@@ -9,6 +9,7 @@ mod idle_learner;
 pub mod load;
 pub mod migrate;
 pub mod operator;
+pub mod pressure;
 pub mod prove;
 pub mod repair;
 pub mod shrink;

@@ -64,6 +64,15 @@ SUITES = (
         quick=jepsen("suite endurance --self-heal --time 3m --members 3,5 --seed 1 --rate 200"),
         timeout_minutes=90,
     ),
+    Suite(
+        "pressure", "faults",
+        "Members with 256 MiB and small disks [stay inside both](../../jepsen/README.md#the-pressure-suite), take "
+        "writes and return from faults while the store fills 70% of either.",
+        formats.SCENARIOS, (tools.ROOT, tools.JEPSEN, tools.NETWORK),
+        full=jepsen("suite pressure"),
+        quick=jepsen("suite pressure --only short"),
+        timeout_minutes=60,
+    ),
     upgrade("59016ed", is_quick=True),
     Suite(
         "differential", "compatibility",
@@ -187,7 +196,8 @@ SUITES = (
     ),
     Suite(
         "abusive-clients", "faults",
-        "Expensive requests, unread responses, cancelled puts and idle connections do not starve other clients.",
+        "Expensive requests, unread responses, cancelled puts and idle connections do not starve other clients, "
+        "cause an election or take a member past its 256 MiB.",
         formats.SIEGE, (tools.JEPSEN,),
         full=SIEGE,
         quick=f"{SIEGE} --only each --rounds 1 --seconds 1 --attacks read-txns,unread-lists,connections,cancels",
