@@ -374,6 +374,15 @@ impl SnapshotHeader {
 
 /// Loads the state and last applied log ID from an open snapshot file.
 pub(crate) fn read(file: &SnapshotReader, source: &Source) -> Result<(Store, LogId), Error> {
+    read_with_fallback(file, source, None)
+}
+
+/// Like [`read`]. The temporary files go to `fallback` if `TMPDIR` cannot hold them.
+pub(crate) fn read_with_fallback(
+    file: &SnapshotReader,
+    source: &Source,
+    fallback: Option<&Path>,
+) -> Result<(Store, LogId), Error> {
     let SnapshotHeader { meta, applied, bump_marker } = SnapshotHeader::read(file, source)?;
     let marker_record = |main| Ok((Revision { main, sub: 0 }, false, Record::default()));
     let records = file
@@ -382,7 +391,7 @@ pub(crate) fn read(file: &SnapshotReader, source: &Source) -> Result<(Store, Log
     Ok((
         build_store(
             meta,
-            &DataFiles::temporary_if_large(file.used_bytes()),
+            &DataFiles::temporary_if_large(file.used_bytes(), fallback),
             records.chain(bump_marker.map(marker_record)),
             source,
         )?,

@@ -112,7 +112,7 @@ pub fn migrate(config: &Config) -> Result<(), Error> {
         ),
         Err(error) => tracing::warn!(%error, "cannot count etcd's v2 keys; if there are any, they are not imported"),
     }
-    let imported = ImportedState::read(&files).map_err(migration_error)?;
+    let imported = ImportedState::read(&files, Some(data_dir)).map_err(migration_error)?;
     let HashKv { hash, revision, compact_revision } = imported.hash;
     let dir = DataDir::open_for_import(disk.clone(), data_dir, config.wal_dir.as_deref())?;
     let mut dir = dir.unlock(&config.encryption)?;
@@ -195,7 +195,7 @@ pub(crate) fn inspect_etcd(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Et
         data_dir::classify(&RealDisk, data_dir, wal_dir).and_then(|_| etcd_wal_dir(&RealDisk, data_dir, wal_dir));
     let wal_dir = located.map_err(|error| error.to_string())?;
     let files = EtcdSource::open(&RealDisk, data_dir, &wal_dir).map_err(|error| error.to_string())?;
-    let imported = ImportedState::read(&files)?;
+    let imported = ImportedState::read(&files, None)?;
     let WalContents { member_id, cluster_id, after, ref entries, .. } = files.wal;
     let membership = StoredMembership::new(Some(imported.applied), imported.cluster.membership()?);
     Ok(EtcdMemberInfo {
@@ -316,15 +316,16 @@ struct ImportedState {
 }
 
 impl ImportedState {
-    fn read(files: &EtcdSource) -> Result<Self, String> {
+    fn read(files: &EtcdSource, writable_dir: Option<&Path>) -> Result<Self, String> {
         let source = Source { file: files.db.clone(), ..Source::default() };
         // The hash comes first, so that its table of keys is gone before the key index is built.
         let etcd_hash = files.file.hash_kv(0).map_err(|error| error.to_string())?;
-        let (store, _) = restore::read(&files.file, &source).map_err(|error| match error {
-            restore::Error::File(error) => error.to_string(),
-            restore::Error::Records { reason, .. } => reason,
-            other => other.to_string(),
-        })?;
+        let (store, _) =
+            restore::read_with_fallback(&files.file, &source, writable_dir).map_err(|error| match error {
+                restore::Error::File(error) => error.to_string(),
+                restore::Error::Records { reason, .. } => reason,
+                other => other.to_string(),
+            })?;
         let imported_hash = store.hash_kv(0).map_err(|error| error.to_string())?;
         let HashKv { hash, revision, compact_revision } = etcd_hash;
         if (imported_hash.hash, imported_hash.revision, imported_hash.compact_revision)

@@ -16,7 +16,7 @@ use crate::storage::backend::open;
 use crate::storage::data_file::EntryBlocks;
 
 const CHUNK_BYTES: usize = 128 << 10;
-const QUEUED_CHUNKS_MAX: usize = 8;
+const QUEUED_CHUNKS_MAX: usize = 4;
 const FULL_QUEUE_DELAY: Duration = Duration::from_millis(2);
 
 /// Consecutive entry blocks. An empty chunk ends the stream.

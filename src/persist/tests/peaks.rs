@@ -13,7 +13,9 @@ fn export_keeps_its_state_through_writes_compaction_and_collection() {
     put(&store, 1, 0);
     compact(&store);
     delete(&store, 1);
-    put(&store, 2, 0);
+    (0..200).for_each(|key| put(&store, key, 0));
+    let delete_all = pb::DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+    apply(&store, &Command::DeleteRange(delete_all));
     let expected = store.view().records();
     let pending = store.begin_export();
 

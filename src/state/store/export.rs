@@ -3,13 +3,14 @@
 //! It does not keep the key index. One scan marks the retained versions in a bitmap for each data
 //! file, and the files' entry blocks then supply them in revision order.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
 use super::Store;
 use super::scan::Scan;
 use crate::base::memory_budget::ReaderBytes;
-use crate::proto::{Record, Version};
+use crate::proto::{Record, Revision, Version};
 use crate::state::View;
 use crate::state::mvcc::hash::retained_filter;
 use crate::state::mvcc::records::Records;
@@ -53,9 +54,29 @@ pub struct Export {
     records: Records,
     /// For each file, one bit per record that is set unless the state has it.
     omitted: Vec<Vec<u8>>,
-    /// The versions after the last file, in revision order.
-    unflushed: Vec<Version>,
+    /// The versions after the last file.
+    unflushed: RevisionSet,
     _reader_bytes: ReaderBytes,
+}
+
+/// A sparse bitmap of revisions, because one revision may delete millions of keys.
+#[derive(Default)]
+struct RevisionSet(BTreeMap<(i64, i64), u64>);
+
+impl RevisionSet {
+    fn insert(&mut self, Revision { main, sub }: Revision) {
+        *self.0.entry((main, sub / 64)).or_default() |= 1 << (sub % 64);
+    }
+
+    fn contains(&self, Revision { main, sub }: Revision) -> bool {
+        self.0.get(&(main, sub / 64)).is_some_and(|bits| bits >> (sub % 64) & 1 == 1)
+    }
+
+    /// Yields each main revision once, in order.
+    fn mains(&self) -> impl Iterator<Item = i64> {
+        let mut previous = None;
+        self.0.keys().map(|(main, _)| *main).filter(move |main| previous.replace(*main) != Some(*main))
+    }
 }
 
 impl Store {
@@ -73,7 +94,7 @@ impl PendingExport {
         let files = self.records.files();
         let mut omitted: Vec<_> = files.iter().map(|file| vec![u8::MAX; file.record_count().div_ceil(8)]).collect();
         let last_revisions: Vec<_> = files.iter().map(|file| file.last_revision()).collect();
-        let mut unflushed = Vec::new();
+        let mut unflushed = RevisionSet::default();
         store.for_each(|entry| {
             let is_retained = retained_filter(entry, self.compact_revision, self.revision);
             for version in entry.versions().filter(|version| is_retained(*version)) {
@@ -81,11 +102,10 @@ impl PendingExport {
                 match files.get(pos).map(|file| file.ordinal(version.revision())) {
                     Some(Some(ordinal)) => omitted[pos][ordinal / 8] &= !(1 << (ordinal % 8)),
                     Some(None) => assert!(!self.scan.is_valid(store), "a flushed version is in its file"),
-                    None => unflushed.push(version),
+                    None => unflushed.insert(version.revision()),
                 }
             }
         });
-        unflushed.sort_unstable_by_key(Version::revision);
         self.scan.is_valid(store).then(|| Export::new(self.records, omitted, unflushed))
     }
 }
@@ -96,12 +116,12 @@ impl Export {
     pub fn of_files(files: &[Arc<DataFile>], dead: Vec<Vec<u8>>) -> Self {
         let mut records = Records::default();
         records.set_files(files);
-        Self::new(records, dead, Vec::new())
+        Self::new(records, dead, RevisionSet::default())
     }
 
-    fn new(records: Records, omitted: Vec<Vec<u8>>, unflushed: Vec<Version>) -> Self {
+    fn new(records: Records, omitted: Vec<Vec<u8>>, unflushed: RevisionSet) -> Self {
         let bitmap_bytes: usize = omitted.iter().map(Vec::len).sum();
-        let bytes = records.heap_bytes() as usize + bitmap_bytes + size_of_val(&*unflushed);
+        let bytes = records.heap_bytes() as usize + bitmap_bytes;
         Self { records, omitted, unflushed, _reader_bytes: ReaderBytes::new(bytes) }
     }
 }
@@ -116,7 +136,13 @@ impl Exportable for Export {
             Ok(versions) => versions.into_iter().map(Ok).collect(),
             Err(error) => vec![Err(error)],
         });
-        flushed.chain(self.unflushed.iter().copied().map(Ok))
+        let unflushed = self
+            .unflushed
+            .mains()
+            .flat_map(|main| self.records.batch(main).expect("an unflushed batch is on the heap").records())
+            .filter(|(revision, ..)| self.unflushed.contains(*revision))
+            .map(|(revision, is_tombstone, record)| Ok(Version::of(revision, is_tombstone, &record)));
+        flushed.chain(unflushed)
     }
 
     fn for_each_record(&self, mut visit: impl FnMut(Version, Record) -> io::Result<()>) -> io::Result<()> {

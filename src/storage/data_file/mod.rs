@@ -123,9 +123,19 @@ impl DataFiles {
     /// Creates an empty directory for about `bytes` of records, which is removed with its last
     /// handle. It is in memory if the system's temporary directory is unusable or too small.
     pub fn temporary(bytes: u64) -> Arc<Self> {
+        Self::temporary_or_in(bytes, None)
+    }
+
+    /// Like [`DataFiles::temporary`], but prefers `fallback` to memory if that has space for two copies.
+    fn temporary_or_in(bytes: u64, fallback: Option<&Path>) -> Arc<Self> {
         let parent = std::env::temp_dir();
         require_free_space(&RealDisk, &parent, bytes.saturating_add(TEMPORARY_HEADROOM_BYTES))
             .and_then(|()| Self::temporary_in(&parent))
+            .or_else(|error| {
+                let parent = fallback.ok_or(error)?;
+                require_free_space(&RealDisk, parent, bytes.saturating_mul(2))?;
+                Self::temporary_in(parent)
+            })
             .unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot use TMPDIR for temporary data files; keeping them in memory");
                 Self::in_memory()
@@ -133,8 +143,13 @@ impl DataFiles {
     }
 
     /// Like [`DataFiles::temporary`], but in memory if the records are few and no more will follow.
-    pub fn temporary_if_large(bytes: u64) -> Arc<Self> {
-        if bytes <= memory_budget::FLUSH.bytes() as u64 { Self::in_memory() } else { Self::temporary(bytes) }
+    /// `fallback` is a directory to try after the system's.
+    pub fn temporary_if_large(bytes: u64, fallback: Option<&Path>) -> Arc<Self> {
+        if bytes <= memory_budget::FLUSH.bytes() as u64 {
+            Self::in_memory()
+        } else {
+            Self::temporary_or_in(bytes, fallback)
+        }
     }
 
     /// Like [`DataFiles::temporary`], under `parent`. The files are always encrypted, because their
