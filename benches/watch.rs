@@ -16,12 +16,12 @@ use hyper_util::service::TowerToHyperService;
 use kelson::internal::api::grpc::watch::WatchService;
 use kelson::internal::base::clock::Clock;
 use kelson::internal::state::{Change, ChangeKind, EventBatch};
-use kelson::internal::watch::{CompactedAt, History, Hub, Options, StreamOptions};
+use kelson::internal::watch::{CompactedAt, HeldRevision, History, Hub, Options, StreamOptions};
 use kelson::proto::etcdserverpb as pb;
 use kelson::proto::etcdserverpb::watch_client::WatchClient;
 use kelson::proto::etcdserverpb::watch_request::RequestUnion;
 use kelson::proto::etcdserverpb::watch_server::WatchServer;
-use kelson::proto::{Put, Record};
+use kelson::proto::{Put, Record, RecordRef, Version};
 use prost::Message;
 use tonic::Status;
 
@@ -40,6 +40,14 @@ impl History for Tip {
 
     fn history(&self, _: i64, _: i64, _: usize, _: usize) -> Result<Vec<Arc<EventBatch>>, CompactedAt> {
         Ok(Vec::new())
+    }
+
+    fn locate(&self, _: &[u8], _: Version) -> Option<RecordRef> {
+        None
+    }
+
+    fn hold(self: Arc<Self>, _: i64) -> Option<Arc<dyn HeldRevision>> {
+        None
     }
 }
 
@@ -64,7 +72,7 @@ impl Writer {
         let mod_revision = self.tip.0.load(Ordering::Relaxed) + 1;
         let put = Put { key, value: &self.value, create_revision: mod_revision, mod_revision, version: 1, lease: 0 };
         let change = Change { kind: ChangeKind::Put, record: Record::put(put), previous: None };
-        let batch = Arc::new(EventBatch { revision: mod_revision, changes: vec![change] });
+        let batch = Arc::new(EventBatch::new(mod_revision, vec![change]));
         self.tip.0.store(mod_revision, Ordering::Relaxed);
         self.hub.publish(&[batch], mod_revision);
     }

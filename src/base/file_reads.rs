@@ -1,4 +1,4 @@
-//! Bounds the threads that read data files for clients. Used by `proto::Loader` and by unsynced
+//! Bounds the threads that read data files for clients. Used by `proto::load_records` and by
 //! watchers.
 //!
 //! tokio starts a thread for each job unless one is idle, and the allocator keeps about a megabyte

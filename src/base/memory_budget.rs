@@ -61,6 +61,14 @@ pub const SNAPSHOT_CHUNKS: MemoryBudget = MemoryBudget::new(256, MIB, 4 * MIB);
 pub const FLUSH: MemoryBudget = MemoryBudget::new(32, MIB, 16 * MIB);
 /// The index of changed keys that resuming watchers share.
 pub const WATCH_CHANGE_INDEX: MemoryBudget = MemoryBudget::new(16, 0, 256 * MIB);
+/// The values that `ignore_value` puts in flight copy.
+pub const COPIED_VALUES: MemoryBudget = MemoryBudget::new(32, 4 * MIB, 4096 * MIB);
+/// Unread lists of all leases.
+pub const LEASE_LISTS: MemoryBudget = MemoryBudget::new(16, MIB, 256 * MIB);
+/// The recent events that wait for synced watchers. The pages of large revisions get as much again.
+pub const WATCH_WINDOW: MemoryBudget = MemoryBudget::new(32, 2 * MIB, 64 * MIB);
+/// The largest watch response that is built in memory, and so what a stalled stream holds.
+pub const WATCH_RESPONSE: MemoryBudget = MemoryBudget::new(2048, MIB / 8, 4 * MIB);
 /// Messages queued for the audit log.
 pub const AUDIT: MemoryBudget = MemoryBudget::new(32, 4 * MIB, 64 * MIB);
 

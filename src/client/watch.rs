@@ -57,13 +57,25 @@ pub struct Watch {
     /// The current member and its response stream.
     stream: Option<(Arc<ChannelPool>, Responses)>,
     events: VecDeque<Event>,
+    /// The events of `request.start_revision` that earlier fragments held, and those of them that the
+    /// current stream has yet to repeat.
+    partial_events: usize,
+    repeated_events: usize,
     timeout: Duration,
 }
 
 impl Watch {
     /// Returns once a member has created the watch, so that no later write is missed.
     pub(super) async fn start(route: Route, request: pb::WatchCreateRequest, timeout: Duration) -> Result<Self, Error> {
-        let mut watch = Self { route, request, stream: None, events: VecDeque::new(), timeout };
+        let mut watch = Self {
+            route,
+            request,
+            stream: None,
+            events: VecDeque::new(),
+            partial_events: 0,
+            repeated_events: 0,
+            timeout,
+        };
         tokio::time::timeout(timeout, watch.connect()).await.unwrap_or(Err(Error::Late(timeout)))?;
         Ok(watch)
     }
@@ -108,6 +120,9 @@ impl Watch {
 
     async fn connect(&mut self) -> Result<(), Error> {
         let pool = self.route.current().ok_or(Error::NobodyRuns)?;
+        // A direct watch shares the member's memory, so it takes a large revision in fragments.
+        self.request.fragment = pool.direct().is_some();
+        self.repeated_events = self.partial_events;
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(self.request.clone())) };
         let mut responses = if let Some(direct) = pool.direct() {
             Either::Left(direct.watch(request)?)
@@ -135,11 +150,27 @@ impl Watch {
         if self.request.start_revision == 0 {
             self.request.start_revision = revision(response.header) + 1;
         }
-        self.events.extend(response.events.into_iter().map(Event::from));
-        // All events of a revision arrive in one response.
-        if let Some(last) = self.events.back() {
-            self.request.start_revision = last.revision + 1;
+        let ends_revision = !response.fragment && !response.events.is_empty();
+        for event in response.events.into_iter().map(Event::from) {
+            if event.revision > self.request.start_revision {
+                self.resume_at(event.revision);
+            }
+            if self.repeated_events > 0 {
+                self.repeated_events -= 1;
+            } else {
+                self.partial_events += 1;
+                self.events.push_back(event);
+            }
+        }
+        if ends_revision {
+            self.resume_at(self.request.start_revision + 1);
         }
         Ok(())
+    }
+
+    fn resume_at(&mut self, revision: i64) {
+        self.request.start_revision = revision;
+        self.partial_events = 0;
+        self.repeated_events = 0;
     }
 }

@@ -24,7 +24,7 @@ pub fn flush(
 ) -> io::Result<Vec<Arc<DataFile>>> {
     let mut writer = Writer::new(dir);
     for (revision, is_tombstone, record) in unflushed.records() {
-        writer.push(revision, is_tombstone, record)?;
+        writer.push(revision, is_tombstone, &record)?;
     }
     let files = [unflushed.files(), &writer.finish()?].concat();
     store.install_flushed(unflushed, &files, heap_bytes);

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::state::{Store, prefix_of};
 
@@ -41,6 +41,10 @@ impl PrefixWrites {
             if counts.last_revision < batch.revision {
                 counts.last_revision = batch.revision;
                 batch.changes.iter().for_each(|change| counts.add(prefix_of(change.record.key())));
+                for (_, key) in batch.bulk.iter().flat_map(|bulk| bulk.iter_from(0)) {
+                    counts.add(prefix_of(&key));
+                    MutexGuard::bump(&mut counts);
+                }
             }
         }
     }

@@ -27,10 +27,9 @@ use prost::encoding::{
 use record_buf::RecordBuf;
 
 pub use codec::Codec;
-pub use record_buf::RecordSource;
 pub use record_fields::{HasRecords, RecordField};
-pub use record_loader::{Loader, load_records, unreadable_status};
-pub use record_ref::RecordRef;
+pub use record_loader::{load_records, unreadable_status};
+pub use record_ref::{RecordRef, RecordSource};
 pub use version::{Revision, Version, take_varint};
 
 /// etcd's package `mvccpb`; its `KeyValue` is [`Record`].
@@ -91,8 +90,7 @@ pub const DESCRIPTORS: &[u8] = include_bytes!("../../proto/generated/descriptors
 ///
 /// Invariant: the bytes are a valid `KeyValue` in canonical form (fields in order, zero values
 /// omitted). Only [`Record::put`], [`Record::tombstone`], [`Record::from_bytes`] and decoding
-/// (which re-encodes) create records, and [`Record::stored`] refers to one that was stored
-/// earlier.
+/// (which re-encodes) create records.
 #[derive(Clone)]
 pub struct Record(RecordBuf);
 
@@ -180,6 +178,11 @@ impl Record {
         Self::put(Put { key, mod_revision, ..Put::default() })
     }
 
+    /// Returns the size of the [tombstone](Record::tombstone) of a key of `key_len` bytes.
+    pub(crate) fn tombstone_size(key_len: usize, mod_revision: i64) -> usize {
+        int_len(key_len as i64) + key_len + int_len(mod_revision)
+    }
+
     /// Copies an encoded record from a data file, snapshot or peer. Non-canonical encodings
     /// are accepted and re-encoded.
     ///
@@ -225,12 +228,9 @@ impl Record {
         self.fields().create_revision
     }
 
-    /// Returns the revision of the last modification. Reads no file.
+    /// Returns the revision of the last modification.
     pub fn mod_revision(&self) -> i64 {
-        match &self.0 {
-            RecordBuf::Heap(_) => self.fields().mod_revision,
-            RecordBuf::Stored(stored) => stored.version.main,
-        }
+        self.fields().mod_revision
     }
 
     /// Returns the number of puts since the key was created, or 0 for a tombstone.

@@ -1,12 +1,7 @@
-//! Loads [stored](Record::stored) records for a task that must not block. Used where responses and
-//! watch events are sent.
+//! Loads records from data files for a task that must not block. Used where responses are sent.
 
-use std::future::poll_fn;
 use std::io;
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
 
-use tokio::sync::oneshot;
 use tonic::Status;
 
 use super::{Record, RecordRef};
@@ -16,56 +11,6 @@ use crate::base::file_reads::{self, ReadKind};
 const INLINE_BYTES_MAX: usize = 256 << 10;
 /// The fixed cost of loading a record, in bytes.
 const RECORD_COST_BYTES: usize = 384;
-
-/// Replaces stored records with their content: inline if they are cached, and otherwise on the
-/// blocking pool.
-#[derive(Default)]
-pub struct Loader(Option<oneshot::Receiver<io::Result<Vec<Record>>>>);
-
-impl Loader {
-    /// Loads all `records`. After `Pending`, the caller must pass the same records again.
-    ///
-    /// # Errors
-    /// Fails if a record is unreadable, which stops the member.
-    pub fn poll_load<'a>(
-        &mut self,
-        cx: &mut Context<'_>,
-        records: impl Iterator<Item = &'a mut Record>,
-    ) -> Poll<Result<(), Status>> {
-        let stored = records.filter(|record| record.is_stored());
-        if let Some(read) = &mut self.0 {
-            let loaded = ready!(Pin::new(read).poll(cx));
-            self.0 = None;
-            let Ok(Ok(loaded)) = loaded else { return Poll::Ready(Err(unreadable_status())) };
-            stored.zip(loaded).for_each(|(record, loaded)| *record = loaded);
-            return Poll::Ready(Ok(()));
-        }
-        let (mut missing, mut bytes) = (Vec::new(), 0);
-        for record in stored {
-            // A failed attempt starts readahead, so the reads of the missing records overlap.
-            match (bytes < INLINE_BYTES_MAX).then(|| record.try_load()).flatten() {
-                Some(loaded) => *record = loaded,
-                None => missing.push(record.clone()),
-            }
-            bytes += RECORD_COST_BYTES + record.size();
-        }
-        if missing.is_empty() {
-            return Poll::Ready(Ok(()));
-        }
-        self.0 = Some(file_reads::read(ReadKind::Records, move || missing.iter().map(Record::load).collect()));
-        cx.waker().wake_by_ref();
-        Poll::Pending
-    }
-
-    /// Like [`Loader::poll_load`], as a future.
-    ///
-    /// # Errors
-    /// See [`Loader::poll_load`].
-    pub async fn load(mut records: Vec<&mut Record>) -> Result<(), Status> {
-        let mut loader = Self::default();
-        poll_fn(|cx| loader.poll_load(cx, records.iter_mut().map(|record| &mut **record))).await
-    }
-}
 
 /// Loads `records`: inline if they are cached, and otherwise on the blocking pool.
 ///

@@ -4,8 +4,20 @@
 use std::io;
 use std::sync::Arc;
 
-use super::{Record, RecordSource, Version};
+use super::{Record, Version};
 use crate::base::member_scope;
+
+/// A file that holds records.
+pub trait RecordSource: Send + Sync {
+    /// Returns the record of `version` if it can be read without waiting for the disk.
+    fn try_read(&self, version: &Version) -> Option<Record>;
+
+    /// Returns the record of `version`. Blocks.
+    ///
+    /// # Errors
+    /// Fails if the record is unreadable or corrupt. The source has then told its member to stop.
+    fn read(&self, version: &Version) -> io::Result<Record>;
+}
 
 /// The location of a record. It keeps a data file from being deleted, so do not hold it while waiting
 /// for a client: keep the [`Version`], and locate it again.

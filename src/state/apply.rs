@@ -6,16 +6,19 @@ use pb::AlarmType;
 use super::auth::{self, Change, Login};
 use super::command::{ApplyResult, Command, Effects, LeaseChange, Response};
 use super::error::Error;
+use super::event::{EventBatch, Revision};
 use super::lease;
 use super::mvcc::key_index::{KeyRange, NEWEST};
 use super::mvcc::response::{Deferred, Reads, ResponseMode};
 use super::mvcc::txn;
 use super::mvcc::write_txn::{WriteOutcome, WriteTxn};
 use super::store::{Store, StoreData};
-use crate::proto::{Record, etcdserverpb as pb};
+use crate::base::memory_budget;
+use crate::base::tunable::Tunable;
+use crate::proto::{RecordRef, etcdserverpb as pb};
 
 /// A command that costs more than this modifies a copy of the index and swaps it in, so that it
-/// does not block readers.
+/// does not block readers. The copy of a delete shares all keys and versions.
 const IN_PLACE_COST_MAX: u64 = 1000;
 /// The cost of a command that may wait for a data file. It exceeds every limit on inline work.
 const DISK_READ_COST: u64 = 1 << 20;
@@ -23,6 +26,10 @@ const DISK_READ_COST: u64 = 1 << 20;
 const CACHED_READ_BYTES_MAX: usize = 256 << 10;
 /// Keys moved between leases per acquisition of the lease table's lock.
 const LEASE_MOVES_PER_LOCK: usize = 1000;
+/// The memory that one command may use to list its deletions, which is enough for about a thousand.
+const LISTED_DELETE_BYTES: Tunable<usize> = Tunable::small_in_simulation(128 << 10, 256);
+/// Replaces that limit while the flusher is behind, because one entry can hold thousands of commands.
+const LISTED_DELETE_BYTES_MIN: Tunable<usize> = Tunable::small_in_simulation(1 << 10, 256);
 
 /// Selects the alarms that reject a command, in addition to CORRUPT.
 #[derive(Clone, Copy)]
@@ -142,8 +149,8 @@ impl Store {
         let mut is_cold = |range: KeyRange<'_>| {
             let view = self.data.read().view();
             let KeyRange::One(key) = range else { return !view.records.files().is_empty() };
-            let record = view.index.get(key).and_then(|entry| entry.live()).map(|version| view.records.get(version));
-            record.filter(Record::is_stored).is_some_and(|record| {
+            let record = view.index.get(key).and_then(|entry| entry.live()).map(|version| view.records.locate(version));
+            record.filter(RecordRef::is_stored).is_some_and(|record| {
                 bytes += record.size();
                 bytes > CACHED_READ_BYTES_MAX || record.try_load().is_none()
             })
@@ -167,8 +174,10 @@ impl Store {
             if let Err(error) = data.check_alarms(alarm_check) {
                 return (ApplyResult { revision: data.revision, response: Err(error) }, Effects::default());
             }
+            let listed_bytes = data.listed_delete_bytes();
             let StoreData { index, records, revision, compact_revision, .. } = &mut *data;
-            let mut write_txn = WriteTxn::new(index, records, *revision, *compact_revision, Some(&self.leases));
+            let mut write_txn = WriteTxn::new(index, records, *revision, *compact_revision, Some(&self.leases))
+                .with_listed_deletes(listed_bytes);
             let response = run(&mut write_txn);
             let outcome = write_txn.finish();
             let revision = data.publish(&outcome);
@@ -185,7 +194,8 @@ impl Store {
             };
             let mut index = view.index;
             let mut write_txn =
-                WriteTxn::new(&mut index, &view.records, view.revision, view.compact_revision, Some(&self.leases));
+                WriteTxn::new(&mut index, &view.records, view.revision, view.compact_revision, Some(&self.leases))
+                    .with_listed_deletes(self.data.read().listed_delete_bytes());
             let response = run(&mut write_txn);
             let outcome = write_txn.finish();
             let mut data = self.data.write();
@@ -196,11 +206,28 @@ impl Store {
             drop(index);
             (response, outcome, revision)
         };
-        let WriteOutcome { batch: events, moves, operations, .. } = outcome;
+        let WriteOutcome { batch: events, moves, has_leased_bulk, operations, .. } = outcome;
         for moves in moves.chunks(LEASE_MOVES_PER_LOCK) {
             self.leases.write().apply_moves(moves);
         }
+        if let Some(batch) = events.as_ref().filter(|_| has_leased_bulk) {
+            self.detach_bulk_deletes(batch);
+        }
         (ApplyResult { revision, response }, Effects { events, lease: None, operations })
+    }
+
+    /// Detaches the bulk deletions of the newest batch from their leases.
+    fn detach_bulk_deletes(&self, batch: &EventBatch) {
+        let index = self.data.read().index.clone();
+        for (sub, key) in batch.bulk.iter().flat_map(|bulk| bulk.iter_from(0)) {
+            let entry = index.get(&key).expect("a tombstone stays until a compaction");
+            let deleted = entry.version_before(Revision { main: batch.revision, sub: sub.into() });
+            let lease = deleted.expect("a deleted key was live").lease;
+            // The transaction may have attached the key again.
+            if lease != 0 && entry.live().is_none_or(|newest| newest.lease != lease) {
+                self.leases.write().move_key(&key, lease, 0);
+            }
+        }
     }
 
     /// Runs a command that changes no key.
@@ -275,18 +302,14 @@ impl Store {
 
     fn revoke(&self, request: &pb::LeaseRevokeRequest, cost: u64) -> (ApplyResult, Effects) {
         let id = request.id;
-        let keys: Option<Vec<Box<[u8]>>> = {
-            let leases = self.leases.read();
-            leases.contains(id).then(|| leases.keys(id).map(Box::from).collect())
-        };
         let (applied, mut effects) = self.write_keys(AlarmCheck { no_space: false }, cost, |write_txn| {
-            for key in keys.as_ref().ok_or(Error::LeaseNotFound)? {
-                write_txn.delete(KeyRange::One(key));
-            }
+            write_txn.delete_lease_keys(id)?;
             Ok(Response::LeaseRevoke)
         });
         if applied.response.is_ok() {
-            self.leases.write().revoke(id);
+            let keys = self.leases.write().revoke(id);
+            // Free the keys outside the lock.
+            drop(keys);
             effects.lease = Some(LeaseChange::Revoked { id });
         }
         (applied, effects)
@@ -294,6 +317,13 @@ impl Store {
 }
 
 impl StoreData {
+    /// Returns the memory for the listed deletions of the next command. It differs between members,
+    /// and affects only the form of the batch.
+    fn listed_delete_bytes(&self) -> usize {
+        let is_flush_due = self.unflushed_heap_bytes() > memory_budget::FLUSH.bytes() as u64;
+        if is_flush_due { LISTED_DELETE_BYTES_MIN.get() } else { LISTED_DELETE_BYTES.get() }
+    }
+
     /// Rejects every write while the CORRUPT alarm is active, and writes that add data while
     /// NOSPACE is active.
     fn check_alarms(&self, alarm_check: AlarmCheck) -> Result<(), Error> {

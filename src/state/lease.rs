@@ -72,7 +72,7 @@ impl KeySet {
     }
 
     /// Iterates over the keys at or after `from`, in order.
-    fn iter_from<'a>(&'a self, from: &[u8]) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+    fn iter_from<'a>(&'a self, from: &[u8]) -> impl DoubleEndedIterator<Item = &'a [u8]> + use<'a> {
         let (one, set) = match self {
             Self::One(key) => (Some(key).filter(|key| ***key >= *from), None),
             Self::Set(keys) => (None, keys.as_deref()),
@@ -160,10 +160,11 @@ impl Leases {
         self.leases.insert(id, Lease { ttl, keys: KeySet::EMPTY });
     }
 
-    /// Removes a lease. The caller must delete its keys.
-    pub fn revoke(&mut self, id: i64) {
-        self.attached_key_count -= self.leases.remove(&id).map_or(0, |lease| lease.keys.len());
+    /// Removes a lease. The caller must delete its keys, and drop the result outside any lock.
+    pub fn revoke(&mut self, id: i64) -> impl Sized + use<> {
+        self.attached_key_count -= self.key_count(id);
         self.remaining_ttls.remove(&id);
+        self.leases.remove(&id)
     }
 
     /// Detaches and attaches keys according to `moves`, in order.
@@ -206,7 +207,7 @@ impl Leases {
     }
 
     /// Iterates over a lease's keys in order. Yields nothing if the lease does not exist.
-    pub fn keys(&self, id: i64) -> impl Iterator<Item = &[u8]> {
+    pub fn keys(&self, id: i64) -> impl DoubleEndedIterator<Item = &[u8]> {
         self.leases.get(&id).into_iter().flat_map(|lease| lease.keys.iter_from(&[]))
     }
 

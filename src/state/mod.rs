@@ -18,14 +18,16 @@ pub mod store;
 
 mod alarm;
 mod apply;
+mod bulk_deletes;
 mod lease;
 
 #[cfg(test)]
 mod tests;
 
+pub use bulk_deletes::BulkDeletes;
 pub use command::{ApplyResult, Command, Effects, LeaseChange, Response};
 pub use error::Error;
-pub use event::{Change, ChangeKind, EventBatch, Revision, SharedBatch};
+pub use event::{Change, ChangeKind, EventBatch, Previous, Revision, SharedBatch};
 pub use lease::{LeaseInfo, TTL_SECONDS_MAX};
 pub use meta::{LeaseMeta, Meta, MetaError};
 pub use mvcc::hash::HashKv;

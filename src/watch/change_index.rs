@@ -40,6 +40,8 @@ struct Segments {
 pub(super) struct Segment {
     from: i64,
     pub to: i64,
+    /// True if the only changes are those of the large revision `to`, which are not indexed.
+    pub is_placeholder: bool,
     /// The distinct keys, back to back.
     keys: Box<[u8]>,
     /// Sorted by key.
@@ -97,21 +99,25 @@ impl ChangeIndex {
     /// necessary, because the fewest watchers need them. Returns false if the batches are too
     /// large, or if another thread has indexed some of them.
     pub fn insert(&self, from: i64, to: i64, batches: &[SharedBatch]) -> bool {
-        let changes = batches.iter().flat_map(|batch| batch.records()).map(|(revision, _, record)| IndexedChange {
-            key: record.key(),
-            revision: revision.main,
-            record_bytes: record.size(),
+        let changes = batches.iter().flat_map(|batch| {
+            batch.changes.iter().map(|change| IndexedChange {
+                key: change.record.key(),
+                revision: batch.revision,
+                record_bytes: change.record.size(),
+            })
         });
         if batches.iter().map(|batch| batch.changes.len()).sum::<usize>() > self.bytes_max / size_of::<Entry>() {
             return false;
         }
         let mut segment = Segment::new(from, to, changes.collect());
+        segment.is_placeholder = batches.iter().any(|batch| batch.is_placeholder());
         let mut segments = self.segments.lock();
         if segment.bytes() > self.bytes_max || segments.at_or_after(from).is_some_and(|next| next.from <= to) {
             return false;
         }
         for adjacent in [from - 1, to + 1] {
             if let Some(other) = segments.at_or_after(adjacent).filter(|other| other.from <= adjacent).cloned()
+                && !(other.is_placeholder || segment.is_placeholder)
                 && other.bytes() + segment.bytes() <= MERGED_BYTES_MAX.get().min(self.bytes_max)
             {
                 segments.remove(other.to);
@@ -160,7 +166,7 @@ impl Segment {
             Entry { key: last_start..keys.len(), revision, record_bytes }
         });
         let entries = entries.collect();
-        Self { from, to, keys: keys.into(), entries }
+        Self { from, to, is_placeholder: false, keys: keys.into(), entries }
     }
 
     fn merge(&self, adjacent: &Self) -> Self {

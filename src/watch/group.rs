@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use slab::Slab;
 use tonic::Status;
 
+use super::held_revision::HeldRevision;
 use super::range_index::KeyRange;
 use crate::state::EventBatch;
 
@@ -35,11 +36,13 @@ pub(super) struct Counters {
 /// A batch buffered in a group.
 #[derive(Clone, Debug)]
 pub(super) struct Entry {
-    /// The whole batch, including changes outside the range.
+    /// The whole batch, including changes outside the range, or the placeholder of a large one.
     pub batch: Arc<EventBatch>,
     /// The ascending index ranges of the changes that match the group, or `None` if all match.
     pub matched: Option<Arc<[Range<u32>]>>,
-    /// The memory that the batch retains.
+    /// Keeps the revision of a placeholder readable.
+    pub held: Option<Arc<dyn HeldRevision>>,
+    /// The memory that the batch retains. A placeholder counts as a full slice, so it is taken alone.
     pub bytes: usize,
 }
 

@@ -17,11 +17,12 @@ use tonic::Status;
 
 use super::change_index::ChangeIndex;
 use super::group::{Counters, Entry, Group, Inbox};
+use super::page_cache::PageCache;
 use super::range_index::{KeyRange, RangeIndex};
 use super::unclaimed::UnclaimedSlices;
 use super::{History, Options, WatchStream};
 use crate::proto::etcdserverpb as pb;
-use crate::state::EventBatch;
+use crate::state::{BulkDeletes, Change, EventBatch};
 
 /// Builds the response header for a revision.
 type HeaderFn = dyn Fn(i64) -> pb::ResponseHeader + Send + Sync;
@@ -62,6 +63,7 @@ pub struct Hub {
     pub(super) options: Options,
     pub(super) change_index: ChangeIndex,
     pub(super) unclaimed: UnclaimedSlices,
+    pub(super) page_cache: PageCache,
     pub(super) counters: Arc<Counters>,
     /// Every batch up to this revision has been pushed to the groups. It is written under the
     /// registry lock, after the groups and inboxes. A stream that reads it and then finds its inbox
@@ -157,6 +159,7 @@ impl Hub {
             options,
             change_index,
             unclaimed: UnclaimedSlices::default(),
+            page_cache: PageCache::default(),
             counters,
             published,
             registry: Mutex::default(),
@@ -181,7 +184,7 @@ impl Hub {
             if batch.revision > published + 1 {
                 registry.reset(&(published + 1..=batch.revision - 1), &self.counters, &mut wakers);
             }
-            registry.push(batch, &self.options, &self.counters, &mut wakers);
+            registry.push(batch, self, &mut wakers);
             published = batch.revision;
             // A key can match very many ranges. Yield the lock, so that a new watch waits for at
             // most one batch.
@@ -390,21 +393,18 @@ impl Hub {
 }
 
 impl Registry {
-    fn push(&mut self, batch: &Arc<EventBatch>, options: &Options, counters: &Counters, wakers: &mut Vec<Waker>) {
-        if self.index.is_empty() {
-            return;
-        }
-        let Self { index, groups, hits, window, .. } = self;
-        let changes = &batch.changes;
+    /// Adds the groups that match `changes` to `hits`.
+    fn match_changes(&mut self, changes: &[Change]) {
+        let Self { index, groups, hits, .. } = self;
         if changes.len() > groups.len() && changes.is_sorted_by(|a, b| a.record.key() < b.record.key()) {
             // Fast path for a large range delete: the keys are sorted, so each group matches one
             // contiguous run.
-            for (group_key, GroupEntry { group, .. }) in &*groups {
+            for (group_key, GroupEntry { group, hit }) in groups {
                 let start = changes.partition_point(|change| change.record.key() < group.range.to_request().0);
                 let len = changes[start..].partition_point(|change| group.range.contains(change.record.key()));
                 if len > 0 {
-                    let hit = hits.add(group_key);
-                    hits.ranges[hit].push(start as u32..(start + len) as u32);
+                    *hit = hits.add(group_key) as u32;
+                    hits.ranges[*hit as usize].push(start as u32..(start + len) as u32);
                 }
             }
         } else {
@@ -422,21 +422,61 @@ impl Registry {
                 });
             }
         }
+    }
+
+    /// Adds the groups that match `bulk` to `hits`, without their changes.
+    fn match_bulk(&mut self, bulk: &BulkDeletes) {
+        let Self { index, groups, hits, .. } = self;
+        let mut add = |group_key, entry: &mut GroupEntry| {
+            if entry.hit == NOT_HIT {
+                entry.hit = hits.add(group_key) as u32;
+            }
+        };
+        if groups.len().saturating_mul(bulk.seek_cost()) < bulk.count() as usize {
+            for (group_key, entry) in groups {
+                let range = &entry.group.range;
+                if bulk.seek(range.to_request().0).is_some_and(|key| range.contains(&key)) {
+                    add(group_key, entry);
+                }
+            }
+        } else {
+            for (_, key) in bulk.iter_from(0) {
+                index.for_each_match(&key, |group_key| add(group_key, &mut groups[group_key]));
+            }
+        }
+    }
+
+    fn push(&mut self, batch: &Arc<EventBatch>, hub: &Hub, wakers: &mut Vec<Waker>) {
+        if self.index.is_empty() {
+            return;
+        }
+        self.match_changes(&batch.changes);
+        if let Some(bulk) = &batch.bulk {
+            self.match_bulk(bulk);
+        }
+        let Self { groups, hits, window, .. } = self;
         if hits.groups.is_empty() {
             return;
         }
-        let bytes = retained_bytes(batch);
+        let Hub { options, counters, history, .. } = hub;
+        let mut entry = Entry { batch: batch.clone(), matched: None, held: None, bytes: retained_bytes(batch) };
+        let is_large = batch.bulk.is_some() || entry.bytes > options.response_bytes_max;
+        if is_large {
+            entry.batch = Arc::new(EventBatch::placeholder(batch.revision));
+            entry.held = history.clone().hold(batch.revision);
+            entry.bytes = options.slice_bytes_max;
+        }
         let mut matched_bytes = 0;
         for (&group_key, ranges) in hits.groups.iter().zip(&mut hits.ranges) {
             let GroupEntry { group, hit } = &mut groups[group_key];
             let matches_all = ranges.first().is_some_and(|run| run.len() == batch.changes.len());
-            let matched = (!matches_all).then(|| Arc::from(&ranges[..]));
+            let matched = (!matches_all && !is_large).then(|| Arc::from(&ranges[..]));
             matched_bytes += size_of::<Entry>() + if matched.is_some() { size_of_val(&ranges[..]) } else { 0 };
             ranges.clear();
             *hit = NOT_HIT;
-            group.push(Entry { batch: batch.clone(), matched, bytes }, counters, wakers);
+            group.push(Entry { matched, ..entry.clone() }, counters, wakers);
         }
-        window.push(batch.revision, bytes + matched_bytes, &hits.groups);
+        window.push(batch.revision, entry.bytes + matched_bytes, &hits.groups);
         hits.groups.clear();
         while window.bytes > options.window_bytes_max {
             window.pop(|group_key, revision| {

@@ -6,6 +6,7 @@
 //! | Have many changes in its range | A scan of the history |
 //! | Have few changes in its range | Only the keys that changed |
 //! | Have none | Nothing |
+//! | Start with a large revision | Only its placeholder; a `cursor` reads the rest |
 
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ use super::change_index::{Lookup, Segment};
 use super::hub::Hub;
 use super::query::{Query, Slice};
 use super::{CompactedAt, SLICE_REVISIONS_MAX};
-use crate::state::SharedBatch;
+use crate::state::{EventBatch, SharedBatch};
 
 /// The most segments of the change index that one slice covers.
 const SEGMENTS_MAX: usize = 64;
@@ -55,7 +56,10 @@ impl Reader<'_> {
         let (mut segments, mut next, mut matches) = (Vec::new(), from, 0);
         while next <= self.published_revision && segments.len() < SEGMENTS_MAX && matches < SLICE_REVISIONS_MAX {
             let segment = match index.get(next) {
-                Lookup::Indexed(segment) => segment,
+                Lookup::Indexed(segment) if !segment.is_placeholder => segment,
+                Lookup::Indexed(segment) if next == from => {
+                    return Ok(Some((segment.to, vec![Arc::new(EventBatch::placeholder(segment.to))])));
+                }
                 Lookup::Gap { to } if next == from => {
                     let (to, batches) = self.scan(from, to, prev_kv)?;
                     index.insert(from, to, &batches);
@@ -63,7 +67,7 @@ impl Reader<'_> {
                 }
                 // Without this, every stream would send a small response for each new segment.
                 Lookup::Gap { to } if self.index_ahead(next, to) => return Ok(None),
-                Lookup::Gap { .. } => break,
+                Lookup::Indexed(_) | Lookup::Gap { .. } => break,
             };
             *self.cost += READ_COST;
             let count = segment.matches(range).len();

@@ -13,7 +13,7 @@ use super::group::{GroupSlice, Inbox};
 use super::hub::Hub;
 use super::unsynced::UnsyncedQueue;
 use super::watch_set::WatchSet;
-use crate::proto::mvccpb::Event;
+use super::watcher::Payload;
 
 /// Maximum number of watchers that one step scans without finding events to send.
 const WATCHERS_PER_STEP: usize = 64;
@@ -52,7 +52,7 @@ pub(super) enum Step {
     Advanced,
     /// Events for the watcher at `position`. `revision` is visible in the store and is no older
     /// than any of the events.
-    Events { position: (usize, usize), events: Vec<Event>, revision: i64 },
+    Events { position: (usize, usize), payload: Payload, revision: i64 },
 }
 
 impl SyncedDispatcher {
@@ -123,10 +123,9 @@ impl SyncedDispatcher {
                 // entries. It has queued another delivery, which will include both.
                 continue;
             }
-            let events = watcher.advance(&delivery.slice.entries, delivery.slice.last);
-            if !events.is_empty() {
+            if let Some(payload) = watcher.advance(&delivery.slice.entries, delivery.slice.last) {
                 let revision = self.published_revision.max(delivery.slice.last);
-                step = Step::Events { position: (delivery.subscription_id, delivery.remaining), events, revision };
+                step = Step::Events { position: (delivery.subscription_id, delivery.remaining), payload, revision };
                 break;
             }
         }

@@ -12,14 +12,15 @@ use std::task::{Context, Poll, ready};
 use tokio::sync::oneshot;
 
 use super::CompactedAt;
+use super::events::Events;
 use super::group::CursorStatus;
 use super::hub::Hub;
 use super::query::{Query, Slice};
 use super::slice;
 use super::unclaimed::Slot;
 use super::watch_set::WatchSet;
+use super::watcher::{Payload, Watcher};
 use crate::base::file_reads::{self, ReadKind};
-use crate::proto::mvccpb::Event;
 use crate::proto::unreadable_status;
 
 /// Number of stale queue entries that is too small to justify pruning.
@@ -44,7 +45,7 @@ pub(super) enum Step {
     /// The step produced no events. The value is its cost, in changes scanned.
     Advanced(usize),
     /// Events for the watcher at `position`. `revision` is a published revision.
-    Events { position: (usize, usize), events: Vec<Event>, revision: i64, changes: usize },
+    Events { position: (usize, usize), payload: Payload, revision: i64, changes: usize },
     /// The watcher's next revision has been compacted, so the watcher must be cancelled.
     Compacted { id: i64, compacted: CompactedAt },
 }
@@ -104,7 +105,7 @@ impl UnsyncedQueue {
         }
         let (range, from) = (&subscription.group.range, watcher.next_revision);
         let compacted = hub.history.compact_revision();
-        let query = Query { range: range.clone(), from, prev_kv: watcher.wants_prev_kv(), compacted };
+        let query = Query { range: range.clone(), from, prev_kv: watcher.flags.wants_prev_kv(), compacted };
         let mut changes = 1;
         // A slice that covers no revision would never advance the watcher.
         let shared = self.slice.take().filter(|slice| slice.query == query && slice.to >= from);
@@ -124,12 +125,8 @@ impl UnsyncedQueue {
             }
             Err(compacted) => return Step::Compacted { id, compacted },
         };
-        let mut events = Vec::new();
-        for batch in &slice.batches {
-            watcher.collect_events(batch, compacted, |key| range.contains(key), &mut events);
-            changes += batch.changes.len();
-        }
-        watcher.next_revision = slice.to + 1;
+        changes += slice.batches.iter().map(|batch| batch.changes.len()).sum::<usize>();
+        let payload = advance(hub, watcher, slice);
         let revision = slice.published_revision;
         if self.queue.is_empty() {
             // No other watcher can share the slice, and the client may be slow to take the events.
@@ -150,12 +147,37 @@ impl UnsyncedQueue {
             }
             set.record_synced(1);
         }
-        if events.is_empty() {
-            Step::Advanced(changes)
-        } else {
-            Step::Events { position: (subscription_id, index), events, revision, changes }
+        match payload {
+            None => Step::Advanced(changes),
+            Some(payload) => Step::Events { position: (subscription_id, index), payload, revision, changes },
         }
     }
+}
+
+/// Returns the first events of `slice` that fit one response, and moves the watcher past them.
+fn advance(hub: &Hub, watcher: &mut Watcher, slice: &Slice) -> Option<Payload> {
+    let mut events = Events::default();
+    watcher.next_revision = slice.to + 1;
+    for batch in &slice.batches {
+        let earlier_events = events.list.len();
+        let changes = batch.changes.iter().filter(|change| slice.query.range.contains(change.record.key()));
+        // Events at the compacted revision have no `prev_kv`, as in etcd, which would have to read it
+        // from the preceding revision.
+        watcher.collect_events(batch, changes, batch.revision > slice.query.compacted, &mut events);
+        if batch.is_placeholder() || events.pushed_bytes > hub.options.response_bytes_max {
+            if earlier_events == 0 {
+                watcher.next_revision = batch.revision + 1;
+                return Some(Payload::Large {
+                    revision: batch.revision,
+                    held: hub.history.clone().hold(batch.revision),
+                });
+            }
+            watcher.next_revision = batch.revision;
+            events.truncate(earlier_events);
+            break;
+        }
+    }
+    (!events.list.is_empty()).then_some(Payload::Events(events))
 }
 
 /// Returns true if the queue entry `(id, serial)` is not stale.

@@ -3,15 +3,17 @@
 
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
 
 use prost::Message;
 
+use super::events::{EVENTS_TAG, Events};
 use super::group::Entry;
+use super::held_revision::HeldRevision;
+use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::mvccpb::Event;
-use crate::proto::mvccpb::event::EventType;
-use crate::proto::{Record, etcdserverpb as pb};
-use crate::state::{Change, ChangeKind, EventBatch};
+use crate::state::{Change, ChangeKind, EventBatch, Previous};
 
 /// One watch on one stream.
 #[derive(Debug)]
@@ -32,14 +34,54 @@ pub(super) struct Watcher {
     pub progress_from: i64,
     /// The state of periodic progress notifications.
     pub progress: Progress,
-    /// Bit set of request options: [`PREV_KV`], [`FRAGMENT`], [`NO_PUT`], [`NO_DELETE`].
-    flags: u8,
+    /// The options of the create request.
+    pub flags: Flags,
 }
+
+/// The next events for a watcher.
+#[derive(Debug)]
+pub(super) enum Payload {
+    /// The events of one response. Never empty.
+    Events(Events),
+    /// A revision to send from a cursor, which may find no event in it. `held` is `None` if the
+    /// revision was already compacted.
+    Large { revision: i64, held: Option<Arc<dyn HeldRevision>> },
+}
+
+/// Bit set of request options: [`PREV_KV`], [`FRAGMENT`], [`NO_PUT`], [`NO_DELETE`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Flags(u8);
 
 const PREV_KV: u8 = 1;
 const FRAGMENT: u8 = 1 << 1;
 const NO_PUT: u8 = 1 << 2;
 const NO_DELETE: u8 = 1 << 3;
+
+impl Flags {
+    /// Returns true if the client asked for previous values.
+    pub fn wants_prev_kv(self) -> bool {
+        self.has_flag(PREV_KV)
+    }
+
+    /// Returns the flags for a revision whose previous values are compacted.
+    pub fn without_prev_kv(self) -> Self {
+        Self(self.0 & !PREV_KV)
+    }
+
+    /// Returns true if a large response may be split.
+    pub fn wants_fragments(self) -> bool {
+        self.has_flag(FRAGMENT)
+    }
+
+    /// Returns true unless a filter removes changes of this kind.
+    pub fn accepts(self, kind: ChangeKind) -> bool {
+        !self.has_flag(if kind == ChangeKind::Put { NO_PUT } else { NO_DELETE })
+    }
+
+    fn has_flag(self, flag: u8) -> bool {
+        self.0 & flag != 0
+    }
+}
 
 /// A stream's watchers on one key range. The common case of a single watcher needs no allocation.
 #[derive(Debug)]
@@ -83,72 +125,45 @@ impl Watcher {
             synced: next_revision > revision,
             progress_from,
             progress: if request.progress_notify { Progress::Due } else { Progress::Never },
-            flags: flags.into_iter().map(|(is_set, flag)| if is_set { flag } else { 0 }).sum(),
+            flags: Flags(flags.into_iter().map(|(is_set, flag)| if is_set { flag } else { 0 }).sum()),
         }
-    }
-
-    /// Returns true if the client asked for previous values.
-    pub fn wants_prev_kv(&self) -> bool {
-        self.has_flag(PREV_KV)
-    }
-
-    fn has_flag(&self, flag: u8) -> bool {
-        self.flags & flag != 0
     }
 
     /// Returns the events in `entries` from the cursor on, and moves the cursor past `last`.
-    /// `entries` must be complete through `last`.
-    pub fn advance(&mut self, entries: &[Entry], last: i64) -> Vec<Event> {
-        let mut events = Vec::new();
+    /// `entries` must be complete through `last`, and a placeholder must be alone.
+    pub fn advance(&mut self, entries: &[Entry], last: i64) -> Option<Payload> {
+        let mut events = Events::default();
         let first = entries.partition_point(|entry| entry.batch.revision < self.next_revision);
-        for Entry { batch, matched, .. } in &entries[first..] {
-            let mut prev_kvs = PrevKvCache::default();
-            let mut event = |change| self.build_event(batch, change, true, &mut prev_kvs);
+        self.next_revision = self.next_revision.max(last + 1);
+        for Entry { batch, matched, held, .. } in &entries[first..] {
+            if batch.is_placeholder() {
+                assert_eq!(entries.len(), 1, "a large revision fills a slice");
+                return Some(Payload::Large { revision: batch.revision, held: held.clone() });
+            }
             match matched {
-                None => events.extend(batch.changes.iter().filter_map(&mut event)),
+                None => self.collect_events(batch, batch.changes.iter(), true, &mut events),
                 Some(runs) => {
                     let changes = runs.iter().flat_map(|run| &batch.changes[run.start as usize..run.end as usize]);
-                    events.extend(changes.filter_map(&mut event));
+                    self.collect_events(batch, changes, true, &mut events);
                 }
             }
         }
-        self.next_revision = self.next_revision.max(last + 1);
-        events
+        (!events.list.is_empty()).then_some(Payload::Events(events))
     }
 
-    /// Appends the events of a history batch whose keys satisfy `matches_key`. Events at the
-    /// compacted revision have no `prev_kv`, as in etcd, which would have to read it from the
-    /// preceding revision.
-    pub fn collect_events(
-        &self,
-        batch: &EventBatch,
-        compacted: i64,
-        matches_key: impl Fn(&[u8]) -> bool,
-        events: &mut Vec<Event>,
-    ) {
-        let changes = batch.changes.iter().filter(|change| matches_key(change.record.key()));
-        let mut prev_kvs = PrevKvCache::default();
-        events.extend(
-            changes.filter_map(|change| self.build_event(batch, change, batch.revision > compacted, &mut prev_kvs)),
-        );
-    }
-
-    fn build_event<'a>(
+    /// Appends the events for some `changes` of `batch`.
+    pub fn collect_events<'a>(
         &self,
         batch: &'a EventBatch,
-        change: &'a Change,
+        changes: impl Iterator<Item = &'a Change>,
         prev_kv_available: bool,
-        prev_kvs: &mut PrevKvCache<'a>,
-    ) -> Option<Event> {
-        let kind = match change.kind {
-            ChangeKind::Put if self.has_flag(NO_PUT) => return None,
-            ChangeKind::Delete if self.has_flag(NO_DELETE) => return None,
-            ChangeKind::Put => EventType::Put,
-            ChangeKind::Delete => EventType::Delete,
-        };
-        let previous = change.previous.as_ref().filter(|_| self.has_flag(PREV_KV) && prev_kv_available);
-        let prev_kv = previous.and_then(|previous| prev_kvs.resolve(batch, change.record.key(), previous)).cloned();
-        Some(Event { r#type: kind.into(), kv: Some(change.record.clone()), prev_kv })
+        events: &mut Events,
+    ) {
+        let mut prev_kvs = PrevKvCache::default();
+        for change in changes.filter(|change| self.flags.accepts(change.kind)) {
+            let previous = change.previous.as_ref().filter(|_| self.flags.wants_prev_kv() && prev_kv_available);
+            events.push(change, previous.and_then(|previous| prev_kvs.resolve(batch, change.record.key(), previous)));
+        }
     }
 
     /// Builds the response for `events`. If the client enabled fragmentation, the response is split
@@ -163,7 +178,7 @@ impl Watcher {
     ) -> pb::WatchResponse {
         let mut response =
             pb::WatchResponse { header: Some(header), watch_id: self.id, events, ..pb::WatchResponse::default() };
-        if !self.has_flag(FRAGMENT) || response.events.len() < 2 || response.encoded_len() < fragment_bytes {
+        if !self.flags.wants_fragments() || response.events.len() < 2 || response.encoded_len() < fragment_bytes {
             return response;
         }
         let events = std::mem::take(&mut response.events);
@@ -238,18 +253,15 @@ impl Watchers {
     }
 }
 
-/// The field number of `WatchResponse.events`.
-const EVENTS_TAG: u32 = 11;
-
 /// Maps each key of a batch to its record before the batch. A transaction can write a key twice,
 /// and etcd reads `prev_kv` from the preceding revision for both events. That case is rare, so the
 /// map is built lazily.
 #[derive(Default)]
-struct PrevKvCache<'a>(BTreeMap<&'a [u8], Option<&'a Record>>);
+struct PrevKvCache<'a>(BTreeMap<&'a [u8], Option<&'a Previous>>);
 
 impl<'a> PrevKvCache<'a> {
     /// Returns the `prev_kv` of a change that replaced `previous`.
-    fn resolve(&mut self, batch: &'a EventBatch, key: &[u8], previous: &'a Record) -> Option<&'a Record> {
+    fn resolve(&mut self, batch: &'a EventBatch, key: &[u8], previous: &'a Previous) -> Option<&'a Previous> {
         if previous.mod_revision() < batch.revision {
             return Some(previous);
         }

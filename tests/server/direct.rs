@@ -140,3 +140,27 @@ async fn unread_events_outlast_the_member() {
         assert_eq!(watch.next().await.unwrap().revision, revision);
     }
 }
+
+#[tokio::test]
+async fn watch_resumes_in_the_middle_of_a_large_revision() {
+    let dir = tempfile::tempdir().unwrap();
+    let listen_client_urls = Url::parse_list(&format!("http://127.0.0.1:{}", port::free_port())).unwrap();
+    let config = Config { listen_client_urls, ..Config::embedded(dir.path()) };
+    let server = Server::start(config.clone()).await.unwrap();
+    let client = server.client();
+    // The events exceed the watch's queue.
+    let keys: Vec<_> = (0..100).map(|number| format!("k{number:030000}")).collect();
+    for key in &keys {
+        client.put(key.clone(), "v").await.unwrap();
+    }
+    let mut watch = client.watch_prefix("k").await.unwrap();
+    client.delete_prefix("k").await.unwrap();
+    assert!(watch.next().await.unwrap().key == keys[0]);
+    server.shutdown().await;
+
+    let _server = Server::start(config).await.unwrap();
+    for key in &keys[1..] {
+        assert!(watch.next().await.unwrap().key == *key);
+    }
+    assert_eq!(client.put("k", "v").await.unwrap(), watch.next().await.unwrap().revision);
+}

@@ -164,3 +164,30 @@ async fn burst_of_lease_lists_is_queued() {
     let lists = futures_util::future::join_all((0..1000).map(|_| leases(&member))).await;
     assert!(lists.iter().all(|ids| *ids == [1]));
 }
+
+#[tokio::test]
+async fn lease_with_many_keys_is_listed_and_its_revocation_is_watched() {
+    let member = Member::start().await;
+    grant(&member, 7, 600).await;
+    let keys: Vec<_> = (0..1500).map(|number| format!("k{number:0200}")).collect();
+    for keys in keys.chunks(100) {
+        let puts =
+            keys.iter().map(|key| pb::request_op::Request::RequestPut(pb::PutRequest { lease: 7, ..put(key, "v") }));
+        let success = puts.map(|put| pb::RequestOp { request: Some(put) }).collect();
+        member.kv().txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap();
+    }
+    assert_eq!(time_to_live(&member, 7).await.keys, keys);
+
+    let create = pb::WatchCreateRequest { key: "k".into(), range_end: "l".into(), prev_kv: true, ..Default::default() };
+    let request = pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) };
+    let mut client = member.watch();
+    let mut remote = client.watch(futures_util::stream::iter([request])).await.unwrap().into_inner();
+    assert!(remote.message().await.unwrap().unwrap().created);
+    member.lease().lease_revoke(pb::LeaseRevokeRequest { id: 7 }).await.unwrap();
+
+    let events = remote.message().await.unwrap().unwrap().events;
+    assert_eq!(events.len(), keys.len());
+    for (event, key) in events.iter().zip(&keys) {
+        assert_eq!(event.prev_kv.as_ref().unwrap().key(), key.as_bytes());
+    }
+}

@@ -204,7 +204,7 @@ async fn send(live: &Services, request: &Request) -> Result<Reply, Status> {
         }
         Request::TimeToLive(id) => {
             let request = pb::LeaseTimeToLiveRequest { id: *id, keys: true };
-            let answer = live.lease.time_to_live(&anonymous, request).await?;
+            let answer = live.lease.time_to_live(&anonymous, request).await?.into_message().await?;
             let mut keys: Vec<String> =
                 answer.keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()).collect();
             keys.sort();

@@ -308,6 +308,8 @@ impl Sessions {
 
     /// Starts a watch with the client's permissions.
     pub fn watch(&self, request: pb::WatchCreateRequest) -> EventStream {
+        // A large revision would otherwise be decoded at once.
+        let request = pb::WatchCreateRequest { fragment: true, ..request };
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) };
         let guard = Box::new(self.kv.access().watch_authorizer(self.credentials.clone()));
         let responses =

@@ -250,6 +250,7 @@ fn validation_code(error: validate::Error) -> Code {
         | validate::Error::DuplicateKey
         | validate::Error::InvalidSortOption
         | validate::Error::TooLarge
+        | validate::Error::CopiesTooLarge
         | validate::Error::MemberUrls
         | validate::Error::ClientApiVersion => Code::InvalidArgument,
         validate::Error::LeaseTtlTooLarge => Code::OutOfRange,

@@ -12,11 +12,14 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::authn::{Authenticator, Credentials};
 use super::keepalive_batch::KeepAliveBatcher;
+use super::lease_lists::{Listed, Tail};
 use super::limits::quota::{self, Quota};
 use super::limits::request_size;
+use super::limits::response_cache::ResponseCache;
 use super::service_impl::service_impl;
 use super::{Error, header, validate};
 use crate::base::blocking::Pool;
+use crate::base::memory_budget;
 use crate::lease::Lessor;
 use crate::proto::{etcdserverpb as pb, peer};
 use crate::raft::{self, Node};
@@ -27,7 +30,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// Number of election timeouts for which a renewal waits for a leader.
 const LEADER_WAIT_ELECTIONS: u32 = 3;
 
-/// Maximum number of queued `LeaseLeases` requests.
+/// Maximum number of queued requests for long lists.
 const QUEUED_LISTS_MAX: usize = 1 << 14;
 
 /// etcd's `Lease` service.
@@ -38,8 +41,9 @@ pub struct Lease {
     lessor: Arc<Lessor>,
     quota: Arc<Quota>,
     batcher: Arc<KeepAliveBatcher>,
-    /// Runs `LeaseLeases`, which may have to list a million leases.
+    /// Runs the requests that may have to list a million leases or keys.
     list_pool: Pool,
+    unread_lists: ResponseCache,
     /// Becomes false when the member starts to shut down.
     serving: Arc<watch::Receiver<bool>>,
 }
@@ -54,6 +58,7 @@ impl Lease {
             lessor,
             quota,
             list_pool: Pool::new(1, QUEUED_LISTS_MAX),
+            unread_lists: ResponseCache::new(memory_budget::LEASE_LISTS.bytes()),
             serving: Arc::new(watch::channel(true).1),
         }
     }
@@ -165,7 +170,7 @@ impl Lease {
         &self,
         credentials: &Credentials,
         request: pb::LeaseTimeToLiveRequest,
-    ) -> Result<pb::LeaseTimeToLiveResponse, Error> {
+    ) -> Result<Listed<pb::LeaseTimeToLiveResponse>, Error> {
         self.node.read_barrier().await?;
         if request.keys {
             self.node.wait_for_index().await?;
@@ -173,30 +178,32 @@ impl Lease {
         } else {
             self.access.require_user(credentials).await?;
         }
-        let (header, store) = (header::current(&self.node), self.node.store());
-        let ttl_and_keys = if request.keys {
-            store.lease(request.id).map(|lease| (lease.ttl, lease.keys))
-        } else {
-            store.lease_ttl(request.id).map(|ttl| (ttl, Vec::new()))
-        };
-        let Some((granted_ttl, keys)) = ttl_and_keys else {
-            return Ok(pb::LeaseTimeToLiveResponse { header, id: request.id, ttl: -1, ..Default::default() });
-        };
-        let remaining = self.retry_on_leader(|| self.remaining_once(request.id)).await?;
+        let id = request.id;
+        let store = self.node.store();
+        let mut head =
+            pb::LeaseTimeToLiveResponse { header: header::current(&self.node), id, ttl: -1, ..Default::default() };
+        let keys = if request.keys { store.few_lease_keys(id) } else { Some(Vec::new()) };
+        let mut tail = None;
+        if keys.is_none() {
+            let store = store.clone();
+            tail = Some(self.list_pool.run(move || Tail::of_keys(store, id)).await??);
+            // Keys may have been attached while the request was queued.
+            self.access.require_read(credentials, |guard| guard.check_lease(auth::Access::Read, id)).await?;
+        }
+        // This comes after the keys, so that a revoked lease is not reported as one without keys.
+        let Some(granted_ttl) = store.lease_ttl(id) else { return Ok(Listed { head, tail: None }) };
+        let remaining = self.retry_on_leader(|| self.remaining_once(id)).await?;
         if remaining.is_none() {
             // Either the lease was just revoked, or it was just granted and has no timer yet.
             self.node.read_barrier().await?;
-            if store.lease_ttl(request.id).is_none() {
-                return Ok(pb::LeaseTimeToLiveResponse { header, id: request.id, ttl: -1, ..Default::default() });
+            if store.lease_ttl(id).is_none() {
+                return Ok(Listed { head, tail: None });
             }
         }
-        Ok(pb::LeaseTimeToLiveResponse {
-            header,
-            id: request.id,
-            ttl: remaining.as_ref().map_or(granted_ttl, whole_seconds),
-            granted_ttl,
-            keys,
-        })
+        head.ttl = remaining.as_ref().map_or(granted_ttl, whole_seconds);
+        head.granted_ttl = granted_ttl;
+        head.keys = keys.unwrap_or_default();
+        Ok(Listed { head, tail })
     }
 
     /// Returns true if the lease has keys attached in the local state, or if that is being loaded.
@@ -274,19 +281,20 @@ impl Lease {
     /// # Errors
     /// Fails if the client lacks permission, too many requests are queued or the member is shutting
     /// down.
-    pub async fn leases(&self, credentials: &Credentials) -> Result<pb::LeaseLeasesResponse, Error> {
+    pub async fn leases(&self, credentials: &Credentials) -> Result<Listed<pb::LeaseLeasesResponse>, Error> {
         self.access.require_user(credentials).await?;
         let caller = self.access.identify(credentials)?;
         self.node.wait_for_index().await?;
         let (node, lessor) = (self.node.clone(), self.lessor.clone());
+        let unread_lists = self.unread_lists.clone();
         let list = move || {
             node.store().authorize_with(caller.as_ref(), |guard| guard.check_all_leases())?;
             let mut ids: Vec<i64> = node.store().leases().into_iter().map(|(id, _)| id).collect();
             lessor.sort_by_expiry(&mut ids);
-            Ok::<_, state::Error>(ids.into_iter().map(|id| pb::LeaseStatus { id }).collect())
+            Ok::<_, state::Error>(Tail::of_ids(&ids, unread_lists))
         };
-        let leases = self.list_pool.run(list).await??;
-        Ok(pb::LeaseLeasesResponse { header: header::current(&self.node), leases })
+        let tail = Some(self.list_pool.run(list).await??);
+        Ok(Listed { head: pb::LeaseLeasesResponse { header: header::current(&self.node), leases: Vec::new() }, tail })
     }
 }
 
@@ -380,14 +388,14 @@ service_impl!(
             request: Request<pb::LeaseTimeToLiveRequest>,
         ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
             let credentials = Credentials::from(&request);
-            Ok(Response::new(self.time_to_live(&credentials, request.into_inner()).await?))
+            Ok(Response::new(self.time_to_live(&credentials, request.into_inner()).await?.into_message().await?))
         }
 
         async fn lease_leases(
             &self,
             request: Request<pb::LeaseLeasesRequest>,
         ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
-            Ok(Response::new(self.leases(&Credentials::from(&request)).await?))
+            Ok(Response::new(self.leases(&Credentials::from(&request)).await?.into_message().await?))
         }
     }
 );

@@ -18,6 +18,7 @@ pub mod health;
 mod keepalive_batch;
 pub mod kv;
 pub mod lease;
+pub mod lease_lists;
 pub mod limits;
 pub mod lock;
 pub mod maintenance;

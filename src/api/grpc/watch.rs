@@ -63,54 +63,27 @@ mod tests {
     use hyper::server::conn::http2;
     use hyper_util::rt::{TokioExecutor, TokioIo};
     use hyper_util::service::TowerToHyperService;
-    use parking_lot::Mutex;
     use tokio::net::TcpListener;
     use tonic::transport::Endpoint;
 
     use super::*;
-    use crate::proto::{Put, Record};
-    use crate::state::{Change, ChangeKind, EventBatch};
-    use crate::watch::{CompactedAt, History, Options};
+    use crate::state::{Command, Store};
+    use crate::watch::Options;
     use pb::watch_client::WatchClient;
     use pb::watch_request::RequestUnion;
     use pb::watch_server::WatchServer;
 
-    /// An uncompacted history that starts at revision 2.
-    #[derive(Default)]
-    struct FakeHistory(Mutex<Vec<Arc<EventBatch>>>);
-
-    impl History for FakeHistory {
-        fn revision(&self) -> i64 {
-            self.0.lock().len() as i64 + 1
-        }
-
-        fn compact_revision(&self) -> i64 {
-            0
-        }
-
-        fn history(&self, after: i64, up_to: i64, max: usize, _: usize) -> Result<Vec<Arc<EventBatch>>, CompactedAt> {
-            let in_range = |batch: &&Arc<EventBatch>| (after + 1..=up_to).contains(&batch.revision);
-            Ok(self.0.lock().iter().filter(in_range).take(max.min(100)).cloned().collect())
-        }
-    }
-
-    fn put(batches: &FakeHistory, hub: &Hub, value: &[u8]) {
-        let mod_revision = batches.revision() + 1;
-        let put = Put { key: b"a", value, create_revision: 2, mod_revision, version: mod_revision - 1, lease: 0 };
-        let change = Change { kind: ChangeKind::Put, record: Record::put(put), previous: None };
-        let batch = Arc::new(EventBatch { revision: mod_revision, changes: vec![change] });
-        batches.0.lock().push(batch.clone());
-        hub.publish(&[batch], mod_revision);
+    fn put(store: &Store, hub: &Hub, value: &[u8]) {
+        let request = pb::PutRequest { key: "a".into(), value: value.to_vec().into(), ..Default::default() };
+        let (applied, effects) = store.apply(&Command::Put(request));
+        hub.publish(&[effects.events.unwrap()], applied.revision);
     }
 
     /// Starts a server on a free port and connects a client with a stream window of `window` bytes.
-    async fn serve(
-        options: Options,
-        window: u32,
-    ) -> (Arc<FakeHistory>, Arc<Hub>, WatchClient<tonic::transport::Channel>) {
-        let batches = Arc::new(FakeHistory::default());
+    async fn serve(options: Options, window: u32) -> (Arc<Store>, Arc<Hub>, WatchClient<tonic::transport::Channel>) {
+        let store = Arc::new(Store::default());
         let header = |revision| pb::ResponseHeader { cluster_id: 7, member_id: 8, revision, raft_term: 2 };
-        let hub = Arc::new(Hub::new(batches.clone(), header, options));
+        let hub = Arc::new(Hub::new(store.clone(), header, options));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("http://{}", listener.local_addr().unwrap());
         let service = TowerToHyperService::new(WatchServer::new(WatchService::new(hub.clone(), None)));
@@ -121,7 +94,7 @@ mod tests {
             }
         });
         let endpoint = Endpoint::from_shared(address).unwrap().initial_stream_window_size(window);
-        (batches, hub, WatchClient::new(endpoint.connect().await.unwrap()))
+        (store, hub, WatchClient::new(endpoint.connect().await.unwrap()))
     }
 
     fn watch(key: &'static str) -> pb::WatchRequest {
@@ -131,11 +104,11 @@ mod tests {
 
     #[tokio::test]
     async fn half_closed_stream_is_served_until_disconnect() {
-        let (batches, hub, mut client) = serve(Options::default(), 65_535).await;
+        let (store, hub, mut client) = serve(Options::default(), 65_535).await;
         let mut responses = client.watch(stream::iter([watch("a")])).await.unwrap().into_inner();
         assert!(responses.message().await.unwrap().unwrap().created);
         for n in 2..5 {
-            put(&batches, &hub, b"value");
+            put(&store, &hub, b"value");
             let response = responses.message().await.unwrap().unwrap();
             assert_eq!(response.header.unwrap().revision, n);
             assert_eq!(response.events[0].kv.as_ref().unwrap().value(), b"value");
@@ -151,11 +124,11 @@ mod tests {
     async fn stalled_client_uses_bounded_memory_and_loses_no_events() {
         const WRITES: usize = 3000;
         let options = Options { window_bytes_max: 200_000, slice_bytes_max: 50_000, ..Options::default() };
-        let (batches, hub, mut client) = serve(options, 65_535).await;
+        let (store, hub, mut client) = serve(options, 65_535).await;
         let mut responses = client.watch(stream::iter([watch("a")])).await.unwrap().into_inner();
         assert!(responses.message().await.unwrap().unwrap().created);
         for _ in 0..WRITES {
-            put(&batches, &hub, &[b'x'; 1000]);
+            put(&store, &hub, &[b'x'; 1000]);
             tokio::task::yield_now().await;
             assert!(hub.pending_batches() <= 200);
         }

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use futures_util::{Stream, stream};
+use futures_util::{Stream, StreamExt, stream};
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
 use prost::Message;
@@ -14,6 +14,7 @@ use tonic::body::Body;
 
 use crate::api::grpc::Error;
 use crate::api::grpc::kv::{Encoding, KvResponse, RangeStream, Reply};
+use crate::api::grpc::lease_lists::Listed;
 use crate::api::grpc::limits::request_size::GRPC_STATUS;
 use crate::api::middleware::slow_log::RequestStats;
 use crate::proto::{etcdserverpb as pb, peer};
@@ -56,6 +57,16 @@ impl<M: KvResponse> IntoBody for Reply<M> {
 impl IntoBody for RangeStream {
     fn into_body(self) -> Result<Body, Status> {
         Ok(Body::new(FramesBody(Some(Box::pin(self.into_frames())))))
+    }
+}
+
+impl<M: Message> IntoBody for Listed<M> {
+    fn into_body(self) -> Result<Body, Status> {
+        let Some(tail) = self.tail else { return single_frame(&self.head) };
+        let head_bytes = self.head.encoded_len();
+        let mut head = prefix(head_bytes + tail.bytes, head_bytes)?;
+        self.head.encode_raw(&mut head);
+        Ok(Body::new(FramesBody(Some(stream::iter([Ok(head.freeze())]).chain(tail.frames)))))
     }
 }
 

@@ -1,10 +1,9 @@
 //! Response body for Watch streams. It produces the same bytes as tonic, but when an event fans out
 //! to many streams, the identical response is encoded only once.
 
-use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::Stream;
@@ -16,16 +15,13 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::response_body::PREFIX_BYTES;
-use crate::proto::mvccpb::Event;
-use crate::proto::{Loader, Record, etcdserverpb as pb};
-use crate::watch::WatchStream;
+use crate::proto::{Record, etcdserverpb as pb};
+use crate::watch::{Part, WatchStream};
 
 /// Ready messages are coalesced into frames of about this size.
 const COALESCED_BYTES: usize = 32 << 10;
 /// Larger messages are not cached.
 const CACHED_BYTES_MAX: usize = 1 << 20;
-/// Events with stored records are sent in frames of about this size.
-const STORED_FRAME_BYTES: usize = 128 << 10;
 
 /// Encodes responses for all of a server's watch streams, with a one-entry cache.
 #[derive(Default)]
@@ -110,42 +106,12 @@ fn has_same_encoding(left: &pb::WatchResponse, right: &pb::WatchResponse) -> boo
     left == right && is_same_event
 }
 
-/// The unsent events of a response with stored records. They are the last field of the message.
-#[derive(Default)]
-struct StoredEvents {
-    events: VecDeque<Event>,
-    loader: Loader,
-}
-
-impl StoredEvents {
-    /// Takes the events of `response`, and returns the bytes that precede them.
-    fn begin(&mut self, mut response: pb::WatchResponse) -> Result<Bytes, Status> {
-        let mut head = grpc_prefix(response.encoded_len())?.to_vec();
-        self.events = std::mem::take(&mut response.events).into();
-        response.encode_raw(&mut head);
-        Ok(head.into())
-    }
-
-    /// Loads and encodes about [`STORED_FRAME_BYTES`] of events.
-    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
-        let (mut count, mut bytes) = (0, 0);
-        while count < self.events.len() && bytes < STORED_FRAME_BYTES {
-            (count, bytes) = (count + 1, bytes + self.events[count].encoded_len());
-        }
-        ready!(self.loader.poll_load(cx, self.events.range_mut(..count).filter_map(|event| event.prev_kv.as_mut())))?;
-        let part = pb::WatchResponse { events: self.events.drain(..count).collect(), ..Default::default() };
-        if self.events.is_empty() {
-            self.events.shrink_to_fit();
-        }
-        Poll::Ready(Ok(part.encode_to_vec().into()))
-    }
-}
-
 /// Response body of a Watch stream.
 pub struct WatchBody<S> {
     stream: WatchStream<S>,
     encoder: Arc<WatchEncoder>,
-    stored: StoredEvents,
+    /// The unsent bytes of the current message.
+    missing_bytes: usize,
     /// Set when the stream ends. Sent as trailers after the remaining messages.
     final_status: Option<Status>,
     is_finished: bool,
@@ -157,16 +123,28 @@ where
 {
     /// Creates a body that sends the stream's responses and then its status.
     pub fn body(stream: WatchStream<S>, encoder: Arc<WatchEncoder>) -> Body {
-        Body::new(Self { stream, encoder, stored: StoredEvents::default(), final_status: None, is_finished: false })
+        Body::new(Self { stream, encoder, missing_bytes: 0, final_status: None, is_finished: false })
     }
 }
 
 impl<S> WatchBody<S> {
-    /// Returns the message, or only its start if its events must be loaded first.
-    fn encode(&mut self, response: pb::WatchResponse) -> Result<Bytes, Status> {
-        match response.events.iter().any(|event| event.prev_kv.as_ref().is_some_and(Record::is_stored)) {
-            true => self.stored.begin(response),
-            false => self.encoder.encode(response),
+    fn encode(&mut self, part: Part) -> Result<Bytes, Status> {
+        match part {
+            Part::Response(response) => self.encoder.encode(response),
+            Part::Start { envelope, event_bytes } => {
+                let mut start = grpc_prefix(envelope.encoded_len() + event_bytes)?.to_vec();
+                envelope.encode_raw(&mut start);
+                self.missing_bytes = event_bytes;
+                Ok(start.into())
+            }
+            Part::Events(bytes) => {
+                self.missing_bytes -= bytes.len();
+                Ok(bytes)
+            }
+            // The client discards the incomplete revision, and learns of the compaction when it resumes.
+            Part::Interrupted => {
+                Err(Status::unavailable("etcdserver: response aborted because the client read too slowly"))
+            }
         }
     }
 }
@@ -182,16 +160,10 @@ where
         if self.is_finished {
             return Poll::Ready(None);
         }
-        if !self.stored.events.is_empty() {
-            return self.stored.poll_frame(cx).map(|frame| Some(frame.map(Frame::data)));
-        }
         let (mut message, mut coalesced) = (Bytes::new(), BytesMut::new());
-        while self.final_status.is_none()
-            && self.stored.events.is_empty()
-            && message.len().max(coalesced.len()) < COALESCED_BYTES
-        {
-            match Pin::new(&mut self.stream).poll_next(cx) {
-                Poll::Ready(Some(Ok(response))) => match self.encode(response) {
+        while self.final_status.is_none() && message.len().max(coalesced.len()) < COALESCED_BYTES {
+            match self.stream.poll_part(cx) {
+                Poll::Ready(Some(Ok(part))) => match self.encode(part) {
                     Ok(first) if message.is_empty() => message = first,
                     Ok(next) => {
                         if coalesced.is_empty() {
@@ -214,6 +186,10 @@ where
             return Poll::Ready(Some(Ok(Frame::data(message))));
         }
         self.is_finished = true;
+        if self.missing_bytes > 0 {
+            // Trailers cannot follow half a message, so the stream is reset.
+            return Poll::Ready(self.final_status.take().map(Err));
+        }
         Poll::Ready(self.final_status.take().map(|status| Ok(Frame::trailers(trailers(&status)))))
     }
 
@@ -234,6 +210,7 @@ pub fn trailers(status: &Status) -> HeaderMap {
 mod tests {
     use super::*;
     use crate::proto::Put;
+    use crate::proto::mvccpb::Event;
 
     fn response(revision: i64, watch_id: i64, kv: &Record) -> pb::WatchResponse {
         let header = Some(pb::ResponseHeader { revision, ..Default::default() });

@@ -23,7 +23,6 @@ use super::call::{Call, counted_body, finish_response, reject, serve, with_deadl
 use crate::api::grpc::authn::Authenticator;
 use crate::api::grpc::concurrency::ConnectionHandle;
 use crate::api::grpc::limits::request_budget::RequestBudget;
-use crate::api::grpc::limits::slow_client::{Reclaimable, SLOW_CLIENT_TIMEOUT};
 use crate::api::middleware::audit::Audit;
 use crate::api::middleware::gzip::{Direction, GzipBody};
 use crate::api::middleware::headers::{self, GrpcHeaders};
@@ -182,7 +181,7 @@ impl ClientServices {
         match service_name(request.uri().path()) {
             KV => self.dispatch_kv(request, call),
             "etcdserverpb.Watch" => self.serve_watch(request, call),
-            "etcdserverpb.Lease" => serve(&self.lease, request, call),
+            "etcdserverpb.Lease" => self.dispatch_lease(request, call),
             "etcdserverpb.Cluster" => serve(&self.cluster, request, call),
             "etcdserverpb.Maintenance" => serve(&self.maintenance, request, call),
             "etcdserverpb.Auth" => serve(&self.auth, request, call),
@@ -223,6 +222,23 @@ impl ClientServices {
         }
     }
 
+    /// Sends the responses with long lists in frames. tonic would encode them at once.
+    fn dispatch_lease(&self, request: Request<Body>, call: Option<Call>) -> ResponseFuture {
+        let service =
+            || (self.lease_direct.clone(), self.access.credentials_if_enabled(request.headers(), request.extensions()));
+        match request.uri().path() {
+            "/etcdserverpb.Lease/LeaseTimeToLive" => {
+                let (lease, credentials) = service();
+                self.unary(request, call, async move |message| lease.time_to_live(&credentials, message).await)
+            }
+            "/etcdserverpb.Lease/LeaseLeases" => {
+                let (lease, credentials) = service();
+                self.unary(request, call, async move |_: pb::LeaseLeasesRequest| lease.leases(&credentials).await)
+            }
+            _ => serve(&self.lease, request, call),
+        }
+    }
+
     /// Wraps a request's body with memory accounting, decompression and message counting.
     fn prepare_request<B: RequestBody>(
         &self,
@@ -249,16 +265,13 @@ impl ClientServices {
     /// Serves a Watch stream, using the shared response encoder.
     fn serve_watch(&self, request: Request<Body>, call: Option<Call>) -> ResponseFuture {
         let (service, encoder, bytes_max) = (self.watch.clone(), self.watch_encoder.clone(), self.message_bytes_max);
-        // Unsent events keep the files of their previous records from being deleted.
-        let storage = self.node.storage().clone();
-        let must_delete_files = move || storage.disk_space.is_low() || storage.snapshots.dir().outdated_bytes() > 0;
         let future = async move {
             let decoder = Codec::<pb::WatchResponse, pb::WatchRequest>::default().decoder();
             let request = request.map(|body| Streaming::new_request(decoder, body, None, Some(bytes_max)));
             match service.watch(tonic::Request::from_http(request)).await {
                 Ok(stream) => {
                     let body = WatchBody::body(stream.into_inner(), encoder);
-                    let mut response = Response::new(Reclaimable::stream(body, SLOW_CLIENT_TIMEOUT, must_delete_files));
+                    let mut response = Response::new(body);
                     response.headers_mut().insert(CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
                     response
                 }

@@ -18,6 +18,9 @@ pub struct ReadLimits {
     pub revisions_max: usize,
     /// A soft limit on the total record size.
     pub bytes_max: usize,
+    /// The most memory for one batch. A larger revision is returned alone, as a
+    /// [placeholder](EventBatch::placeholder).
+    pub batch_bytes_max: usize,
 }
 
 impl ReadLimits {
@@ -26,42 +29,94 @@ impl ReadLimits {
     }
 }
 
-/// Returns the batches newer than `after`, oldest first. Those from files have previous records only
-/// if `needs_previous` is set. Blocks unless the first batch is on the heap.
+/// Returns the batches newer than `after`, oldest first. They list all their changes. Those that
+/// must be rebuilt have previous records only if `needs_previous` is set. Blocks unless the first
+/// batch is on the heap.
 ///
 /// # Errors
 /// Fails if a file is unreadable.
 pub fn read(view: &View, after: i64, limits: ReadLimits, needs_previous: bool) -> io::Result<Vec<SharedBatch>> {
-    let (up_to, first_on_heap) = (limits.up_to.min(view.revision), view.records.first_heap_revision());
-    let mut batches =
-        read_files(view, after, ReadLimits { up_to: up_to.min(first_on_heap - 1), ..limits }, needs_previous)?;
-    let mut bytes = batches.iter().map(|batch| batch_bytes(batch)).sum();
-    for batch in (first_on_heap.max(after.saturating_add(1))..=up_to).map_while(|main| view.records.batch(main)) {
-        if limits.are_reached(batches.len(), bytes) {
-            break;
-        }
-        bytes += batch_bytes(batch);
-        batches.push(batch.clone());
+    let up_to = limits.up_to.min(view.revision);
+    let first_on_heap = view.records.first_heap_revision();
+    let mut reader = HistoryReader { view, limits, needs_previous, batches: Vec::new(), bytes: 0 };
+    if reader.read_files(after, up_to.min(first_on_heap - 1))? {
+        reader.read_heap(first_on_heap.max(after.saturating_add(1)), up_to);
     }
-    Ok(batches)
+    Ok(reader.batches)
 }
 
-fn read_files(view: &View, after: i64, limits: ReadLimits, needs_previous: bool) -> io::Result<Vec<SharedBatch>> {
-    let (mut batches, mut bytes) = (Vec::<EventBatch>::new(), 0);
-    let mut next = Revision { main: after.saturating_add(1), sub: 0 };
-    'files: while let Some(file) = view.records.file_from(next).filter(|_| next.main <= limits.up_to) {
-        for (version, record) in file.read_from(next)? {
-            let starts_batch = batches.last().is_none_or(|last| last.revision < version.main);
-            if version.main > limits.up_to || starts_batch && limits.are_reached(batches.len(), bytes) {
-                break 'files;
+struct HistoryReader<'a> {
+    view: &'a View,
+    limits: ReadLimits,
+    needs_previous: bool,
+    batches: Vec<SharedBatch>,
+    /// The total size of the records read so far.
+    bytes: usize,
+}
+
+impl HistoryReader<'_> {
+    /// Returns false if a limit has ended the read.
+    fn read_files(&mut self, after: i64, up_to: i64) -> io::Result<bool> {
+        let mut next = Revision { main: after.saturating_add(1), sub: 0 };
+        let mut last_batch_bytes = 0;
+        while let Some(file) = self.view.records.file_from(next).filter(|_| next.main <= up_to) {
+            for (version, record) in file.read_from(next)? {
+                if version.main > up_to {
+                    return Ok(true);
+                }
+                if self.batches.last().is_none_or(|last| last.revision < version.main) {
+                    if self.limits.are_reached(self.batches.len(), self.bytes) {
+                        return Ok(false);
+                    }
+                    last_batch_bytes = 0;
+                }
+                last_batch_bytes += Change::OVERHEAD_BYTES + record.size();
+                if last_batch_bytes > self.limits.batch_bytes_max {
+                    self.end_at_large_revision(version.main);
+                    return Ok(false);
+                }
+                next = Revision { main: version.main, sub: i64::from(version.sub) + 1 };
+                self.rebuild(version.revision(), version.is_tombstone, record);
             }
-            next = Revision { main: version.main, sub: i64::from(version.sub) + 1 };
-            bytes += record.size();
-            let previous = needs_previous.then(|| view.index.get(record.key())?.version_before(version.revision()));
-            append(&mut batches, view, version, record, previous.flatten());
+        }
+        Ok(true)
+    }
+
+    fn read_heap(&mut self, from: i64, up_to: i64) {
+        let records = &self.view.records;
+        for batch in (from..=up_to).map_while(|main| records.batch(main)) {
+            if self.limits.are_reached(self.batches.len(), self.bytes) {
+                return;
+            }
+            let bytes = batch_bytes(batch) + batch.bulk.as_ref().map_or(0, |bulk| bulk.key_bytes() as usize);
+            if bytes + batch.change_count() as usize * Change::OVERHEAD_BYTES > self.limits.batch_bytes_max {
+                return self.end_at_large_revision(batch.revision);
+            }
+            if batch.bulk.is_some() {
+                batch
+                    .records()
+                    .for_each(|(revision, is_tombstone, record)| self.rebuild(revision, is_tombstone, record));
+            } else {
+                self.bytes += bytes;
+                self.batches.push(batch.clone());
+            }
         }
     }
-    Ok(batches.into_iter().map(Arc::new).collect())
+
+    fn rebuild(&mut self, revision: Revision, is_tombstone: bool, record: Record) {
+        let previous =
+            self.needs_previous.then(|| self.view.index.get(record.key())?.version_before(revision)).flatten();
+        // Large previous records end a response early, and the rest of the read would be wasted.
+        self.bytes += record.size().max(previous.map_or(0, |previous| previous.size as usize));
+        append(&mut self.batches, revision.main, change(self.view, is_tombstone, record, previous));
+    }
+
+    fn end_at_large_revision(&mut self, main: i64) {
+        self.batches.pop_if(|last| last.revision == main);
+        if self.batches.is_empty() {
+            self.batches.push(Arc::new(EventBatch::placeholder(main)));
+        }
+    }
 }
 
 impl View {
@@ -84,17 +139,20 @@ fn read_keys(view: &View, keys: &[&[u8]], after: i64, up_to: i64) -> Vec<SharedB
     }
     changes.sort_unstable_by_key(|(version, _)| version.revision());
     for (version, previous) in changes {
-        append(&mut batches, view, version, view.records.get(version).must_load(), previous);
+        let record = view.records.locate(version).must_load();
+        append(&mut batches, version.main, change(view, version.is_tombstone, record, previous));
     }
-    batches.into_iter().map(Arc::new).collect()
+    batches
 }
 
-fn append(batches: &mut Vec<EventBatch>, view: &View, version: Version, record: Record, previous: Option<Version>) {
-    let kind = if version.is_tombstone { ChangeKind::Delete } else { ChangeKind::Put };
-    let change =
-        Change { kind, record, previous: previous.and_then(Version::live).map(|previous| view.records.get(previous)) };
+fn change(view: &View, is_tombstone: bool, record: Record, previous: Option<Version>) -> Change {
+    let previous = previous.and_then(Version::live).map(|previous| view.records.previous(previous));
+    Change { kind: ChangeKind::new(is_tombstone), record, previous }
+}
+
+fn append(batches: &mut Vec<SharedBatch>, main: i64, change: Change) {
     match batches.last_mut() {
-        Some(batch) if batch.revision == version.main => batch.changes.push(change),
-        _ => batches.push(EventBatch { revision: version.main, changes: vec![change] }),
+        Some(batch) if batch.revision == main => Arc::make_mut(batch).changes.push(change),
+        _ => batches.push(Arc::new(EventBatch::new(main, vec![change]))),
     }
 }

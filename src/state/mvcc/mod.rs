@@ -14,6 +14,7 @@ pub mod read_budget;
 pub mod records;
 pub mod response;
 pub mod revision_iter;
+mod revision_parts;
 pub mod txn;
 pub mod view;
 pub mod write_txn;

@@ -6,15 +6,14 @@ use std::sync::{Arc, OnceLock};
 
 use crate::base::tunable::Tunable;
 use crate::proto::{Record, RecordRef, Revision, Version};
-use crate::state::{Change, EventBatch, SharedBatch};
-use crate::storage::data_file::DataFile;
+use crate::state::{Change, EventBatch, Previous, SharedBatch};
+use crate::storage::data_file::{DataFile, tombstone_bytes_max};
 
 /// Batches leave the heap in chunks of at most this many, and of about `CHUNK_BYTES`.
 const CHUNK_BATCHES: Tunable<usize> = Tunable::small_in_simulation(1024, 4);
 const CHUNK_BYTES: u64 = 512 << 10;
-/// The memory used by a batch and by a change, excluding the bytes of records.
+/// The memory used by a batch, excluding its changes.
 const BATCH_OVERHEAD_BYTES: usize = 64;
-const CHANGE_OVERHEAD_BYTES: usize = size_of::<Change>() + 24;
 
 /// The records of a store. A clone keeps those that exist now readable, and may see later batches.
 #[derive(Clone, Debug, Default)]
@@ -25,6 +24,8 @@ pub struct Records {
     chunks: Arc<Vec<Arc<Chunk>>>,
     /// The total size of all batches that were ever pushed.
     pushed_bytes: u64,
+    /// The most disk space for the bulk deletions in those batches.
+    pushed_bulk_bytes: u64,
     /// True if the next batch must start a chunk.
     is_sealed: bool,
 }
@@ -54,6 +55,11 @@ impl Records {
         self.pushed_bytes
     }
 
+    /// Returns the most disk space for all bulk deletions that were ever pushed.
+    pub fn pushed_bulk_bytes(&self) -> u64 {
+        self.pushed_bulk_bytes
+    }
+
     /// Returns the approximate size of the batches on the heap.
     pub fn heap_bytes(&self) -> u64 {
         self.chunks.first().map_or(0, |first| self.pushed_bytes - first.start_bytes)
@@ -71,9 +77,11 @@ impl Records {
             let chunk = Chunk { first_revision: batch.revision, start_bytes: self.pushed_bytes, slots };
             Arc::make_mut(&mut self.chunks).push(Arc::new(chunk));
         }
-        let stored = batch.changes.iter().filter(|change| change.previous.as_ref().is_some_and(Record::is_stored));
-        let overhead =
-            BATCH_OVERHEAD_BYTES + batch.changes.len() * CHANGE_OVERHEAD_BYTES + stored.count() * Record::STORED_BYTES;
+        let mut overhead = BATCH_OVERHEAD_BYTES + batch.changes.len() * Change::OVERHEAD_BYTES;
+        if let Some(bulk) = &batch.bulk {
+            overhead += bulk.bytes();
+            self.pushed_bulk_bytes += tombstone_bytes_max(bulk.count().into(), bulk.key_bytes());
+        }
         self.pushed_bytes += (overhead + batch_bytes(&batch)) as u64;
         let chunk = self.chunks.last().expect("added above");
         assert!(
@@ -114,22 +122,29 @@ impl Records {
         self.files.get(self.files.partition_point(|file| file.last_revision() < revision))
     }
 
-    /// Returns the record of a retained version. Reads no file, so it may be [stored](Record::stored).
-    #[inline]
-    pub fn get(&self, version: Version) -> Record {
-        match self.batch(version.main) {
-            Some(batch) => batch.changes[version.sub as usize].record.clone(),
-            None => Record::stored(self.file_of(&version).clone(), version),
-        }
-    }
-
     /// Finds the record of a retained version. Reads no file.
     #[inline]
     pub fn locate(&self, version: Version) -> RecordRef {
         match self.batch(version.main) {
-            Some(batch) => RecordRef::Loaded(batch.changes[version.sub as usize].record.clone()),
+            Some(batch) => RecordRef::Loaded(batch.record(version.sub)),
             None => RecordRef::Stored(self.file_of(&version).clone(), version),
         }
+    }
+
+    /// Returns a retained version as the previous record of a change.
+    #[inline]
+    pub fn previous(&self, version: Version) -> Previous {
+        self.batch(version.main)
+            .map_or(Previous::Unloaded(version), |batch| Previous::Loaded(batch.record(version.sub)))
+    }
+
+    /// Returns a lower bound on the number of changes in revision `main`. It omits at most one file.
+    pub fn change_count_min(&self, main: i64) -> u32 {
+        if let Some(batch) = self.batch(main) {
+            return batch.change_count();
+        }
+        let last = self.files[..self.files.partition_point(|file| file.last_revision().main <= main)].last();
+        last.map(|file| file.last_revision()).filter(|last| last.main == main).map_or(0, |last| last.sub as u32)
     }
 
     /// Returns the file that holds a flushed version.
@@ -150,12 +165,12 @@ impl Records {
                 found = block.find(|(other, _)| *other == version);
             }
             // If the file has another record, loading it reports the corruption.
-            found.map_or_else(|| Ok((version, self.get(version).load()?)), Ok)
+            found.map_or_else(|| Ok((version, self.locate(version).load()?)), Ok)
         })
     }
 }
 
-/// Returns the total size of a batch's records.
+/// Returns the total size of the records that a batch lists.
 pub fn batch_bytes(batch: &EventBatch) -> usize {
     batch.changes.iter().map(|change| change.record.size()).sum()
 }

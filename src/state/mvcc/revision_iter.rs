@@ -45,7 +45,7 @@ pub fn iter_by_revision<F: Fn(Version) -> bool>(
         let _charge = &reader_bytes;
         let mut versions = Vec::with_capacity(versions_per_run + versions_per_run / 8);
         index.for_each(|entry| {
-            if entry.newest().revision() < revisions.start {
+            if entry.newest_revision() < revisions.start {
                 return;
             }
             let is_selected = select(entry);

@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 
-use super::key_index::{KeyIndex, KeyRange, NEWEST};
+use super::key_index::{Deletion, KeyIndex, KeyRange, NEWEST};
 use super::range::Reader;
 use super::read_budget::ReadBudget;
 use super::records::Records;
 use crate::proto::Version;
 use crate::proto::{Put, Record, etcdserverpb as pb};
 use crate::state::error::Error;
-use crate::state::event::{Change, ChangeKind, EventBatch, Revision, SharedBatch};
+use crate::state::event::{Change, ChangeKind, EventBatch, Previous, Revision, SharedBatch};
 use crate::state::lease::{LeaseMove, Leases};
 
 /// The working state of one command.
@@ -28,7 +28,10 @@ pub struct WriteTxn<'a> {
     leases: Option<&'a RwLock<Leases>>,
     /// Limits the cost of reads.
     budget: Option<&'a ReadBudget>,
-    changes: Vec<Change>,
+    batch: EventBatch,
+    /// The memory left for listing deletions as changes. Later ones go to [`EventBatch::bulk`].
+    listed_bytes_left: usize,
+    has_leased_bulk: bool,
     moves: Vec<LeaseMove>,
     bytes: ByteDelta,
     operations: OpCounts,
@@ -67,6 +70,8 @@ pub struct WriteOutcome {
     pub batch: Option<SharedBatch>,
     /// Keys that changed their lease, in order.
     pub moves: Vec<LeaseMove>,
+    /// True if the batch's bulk deletions, which `moves` omits, must be detached from their leases.
+    pub has_leased_bulk: bool,
     /// The change in the store's size.
     pub bytes: ByteDelta,
     /// The number of operations of each kind.
@@ -82,7 +87,7 @@ impl<'a> WriteTxn<'a> {
         compact_revision: i64,
         leases: Option<&'a RwLock<Leases>>,
     ) -> Self {
-        let (changes, moves, bytes, operations) = Default::default();
+        let (moves, bytes, operations) = Default::default();
         Self {
             index,
             records,
@@ -90,7 +95,9 @@ impl<'a> WriteTxn<'a> {
             compact_revision,
             leases,
             budget: None,
-            changes,
+            batch: EventBatch::new(base_revision + 1, Vec::new()),
+            listed_bytes_left: 0,
+            has_leased_bulk: false,
             moves,
             bytes,
             operations,
@@ -102,17 +109,22 @@ impl<'a> WriteTxn<'a> {
         Self { budget, ..self }
     }
 
+    /// Lets the transaction list deletions as changes, which watchers receive faster, up to `bytes`.
+    pub fn with_listed_deletes(self, bytes: usize) -> Self {
+        Self { listed_bytes_left: bytes, ..self }
+    }
+
     /// Ends the transaction and returns its outcome.
-    pub fn finish(mut self) -> WriteOutcome {
-        let revision = self.base_revision + 1;
-        self.changes.shrink_to_fit();
-        let batch = (!self.changes.is_empty()).then(|| Arc::new(EventBatch { revision, changes: self.changes }));
-        WriteOutcome { batch, moves: self.moves, bytes: self.bytes, operations: self.operations }
+    pub fn finish(self) -> WriteOutcome {
+        let Self { mut batch, moves, has_leased_bulk, bytes, operations, .. } = self;
+        batch.changes.shrink_to_fit();
+        let batch = (batch.change_count() > 0).then(|| Arc::new(batch));
+        WriteOutcome { batch, moves, has_leased_bulk, bytes, operations }
     }
 
     /// Returns the revision seen inside the transaction, which advances with the first change.
     pub fn revision(&self) -> i64 {
-        self.base_revision + i64::from(!self.changes.is_empty())
+        self.base_revision + i64::from(self.batch.change_count() > 0)
     }
 
     /// Returns a reader that sees the transaction's own writes in the index, but not their records.
@@ -152,8 +164,11 @@ impl<'a> WriteTxn<'a> {
         let mut lease_change = (0, request.lease);
         self.index.write(&request.key, |entry| {
             let old = entry.and_then(|entry| entry.live());
-            previous = old.map(|old| record_of(old, self.records, &self.changes, self.base_revision));
-            let kept = previous.as_ref().filter(|_| request.ignore_value).map(Record::must_load);
+            previous = old.map(|old| previous_of(old, self.records, &self.batch));
+            let kept = previous.as_ref().filter(|_| request.ignore_value).map(|previous| match previous {
+                Previous::Loaded(record) => record.clone(),
+                Previous::Unloaded(version) => self.records.locate(*version).must_load(),
+            });
             let mut put = Put {
                 key: &request.key,
                 value: &request.value,
@@ -177,44 +192,67 @@ impl<'a> WriteTxn<'a> {
         self.bytes.put += size(&record);
         self.bytes.live += size(&record);
         if let Some(previous) = &previous {
-            self.bytes.live -= size(previous);
-            self.bytes.history += size(previous);
+            self.bytes.live -= previous.size() as i64;
+            self.bytes.history += previous.size() as i64;
         } else {
             self.bytes.keys += request.key.len() as i64;
         }
-        if self.changes.is_empty() {
+        if self.batch.changes.is_empty() {
             // Most commands are a single put, and the history retains their batch, so avoid spare
             // capacity.
-            self.changes.reserve_exact(1);
+            self.batch.changes.reserve_exact(1);
         }
-        self.changes.push(Change { kind: ChangeKind::Put, record, previous });
+        self.batch.changes.push(Change { kind: ChangeKind::Put, record, previous });
     }
 
     /// Deletes every key in `range`, in key order, and returns their number.
     pub fn delete(&mut self, range: KeyRange<'_>) -> u64 {
-        let first = self.changes.len();
         self.operations.deletes += 1;
-        let Self { index, records, changes, moves, bytes, base_revision, .. } = self;
+        let Self { index, records, batch, listed_bytes_left, has_leased_bulk, moves, bytes, .. } = self;
+        let first_sub = batch.change_count();
         index.delete_range(range, |entry| {
-            let revision = Revision { main: *base_revision + 1, sub: changes.len() as i64 };
-            let record = Record::tombstone(&entry.key(), revision.main);
+            let sub = batch.change_count();
             let old = entry.newest();
-            let previous = record_of(old, records, changes, *base_revision);
-            bytes.live -= size(&previous);
-            bytes.keys -= record.key().len() as i64;
-            bytes.history += size(&previous) + size(&record);
-            if old.lease != 0 {
-                moves.push(LeaseMove { record: record.clone(), from: old.lease, to: 0 });
+            let tombstone_bytes = Record::tombstone_size(entry.key_len(), batch.revision);
+            bytes.live -= i64::from(old.size);
+            bytes.keys -= entry.key_len() as i64;
+            bytes.history += i64::from(old.size) + tombstone_bytes as i64;
+            *listed_bytes_left = listed_bytes_left.saturating_sub(Change::OVERHEAD_BYTES + tombstone_bytes);
+            let is_bulk = *listed_bytes_left == 0;
+            if is_bulk {
+                *has_leased_bulk |= old.lease != 0;
+                batch.bulk.get_or_insert_default().push(entry, sub);
+            } else {
+                let record = Record::tombstone(&entry.key(), batch.revision);
+                if old.lease != 0 {
+                    moves.push(LeaseMove { record: record.clone(), from: old.lease, to: 0 });
+                }
+                let previous = Some(previous_of(old, records, batch));
+                batch.changes.push(Change { kind: ChangeKind::Delete, record, previous });
             }
-            changes.push(Change { kind: ChangeKind::Delete, record: record.clone(), previous: Some(previous) });
-            Version::of(revision, true, &record)
+            Deletion { revision: Revision { main: batch.revision, sub: sub.into() }, is_bulk }
         });
-        (self.changes.len() - first) as u64
+        (batch.change_count() - first_sub).into()
+    }
+
+    /// Deletes the keys of a lease, but leaves them attached. The caller must remove the lease.
+    ///
+    /// # Errors
+    /// [`Error::LeaseNotFound`].
+    pub fn delete_lease_keys(&mut self, id: i64) -> Result<(), Error> {
+        // Only this thread changes the table, so its read lock blocks no other.
+        let leases = self.leases.map(RwLock::read).filter(|leases| leases.contains(id)).ok_or(Error::LeaseNotFound)?;
+        for key in leases.keys(id) {
+            self.delete(KeyRange::One(key));
+        }
+        self.moves.clear();
+        self.has_leased_bulk = false;
+        Ok(())
     }
 
     /// Returns the revision of the next change.
     pub fn next_revision(&self) -> Revision {
-        Revision { main: self.base_revision + 1, sub: self.changes.len() as i64 }
+        Revision { main: self.base_revision + 1, sub: self.batch.change_count().into() }
     }
 
     fn record_lease_move(&mut self, record: &Record, (from, to): (i64, i64)) {
@@ -228,7 +266,7 @@ fn size(record: &Record) -> i64 {
     record.size() as i64
 }
 
-/// Returns the record of a version, which may be one of the `changes` after `base_revision`.
-fn record_of(version: Version, records: &Records, changes: &[Change], base_revision: i64) -> Record {
-    if version.main > base_revision { changes[version.sub as usize].record.clone() } else { records.get(version) }
+/// Returns a replaced version, which the unpublished `batch` may have written.
+fn previous_of(version: Version, records: &Records, batch: &EventBatch) -> Previous {
+    if version.main == batch.revision { Previous::Loaded(batch.record(version.sub)) } else { records.previous(version) }
 }

@@ -3,12 +3,12 @@
 //!
 //! These methods and [`Store::compact_slice`] may run beside the writer, but not beside each other.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::Store;
+use super::{Store, StoreData};
 use crate::base::memory_budget;
 use crate::proto::{Record, Revision};
 use crate::state::mvcc::records::Records;
@@ -20,8 +20,24 @@ pub struct Flushed {
     pub(super) revision: i64,
     /// [`Records::pushed_bytes`] at `revision`.
     bytes: u64,
+    /// [`Records::pushed_bulk_bytes`] at `revision`.
+    bulk_bytes: u64,
     /// The later versions that compaction has dropped, which the next flush omits.
-    pub(super) dropped: Arc<Mutex<BTreeSet<Revision>>>,
+    pub(super) dropped: Arc<Mutex<RevisionSet>>,
+}
+
+/// A set of revisions, in bitmaps of 64 sub-revisions, because one delete can have millions.
+#[derive(Debug, Default)]
+pub(super) struct RevisionSet(BTreeMap<(i64, i64), u64>);
+
+impl RevisionSet {
+    pub fn insert(&mut self, Revision { main, sub }: Revision) {
+        *self.0.entry((main, sub / 64)).or_default() |= 1 << (sub % 64);
+    }
+
+    fn contains(&self, Revision { main, sub }: Revision) -> bool {
+        self.0.get(&(main, sub / 64)).is_some_and(|bits| bits >> (sub % 64) & 1 == 1)
+    }
 }
 
 /// A store's files, and the records that they lack, at one revision.
@@ -39,26 +55,38 @@ impl Unflushed {
     }
 
     /// Yields the revision, tombstone flag and record of each retained version that the files lack.
-    pub fn records(&self) -> impl Iterator<Item = (Revision, bool, &Record)> {
+    pub fn records(&self) -> impl Iterator<Item = (Revision, bool, Record)> {
         let dropped = self.flushed.dropped.lock();
         (self.flushed.revision.max(1) + 1..=self.revision)
             .flat_map(|main| self.records.batch(main).expect("an unflushed batch is on the heap").records())
-            .filter(move |(revision, ..)| !dropped.contains(revision))
+            .filter(move |(revision, ..)| !dropped.contains(*revision))
+    }
+}
+
+impl StoreData {
+    /// Returns the memory of the batches that the files lack.
+    pub fn unflushed_heap_bytes(&self) -> u64 {
+        self.records.pushed_bytes() - self.flushed.bytes
+    }
+
+    fn unflushed_bulk_bytes(&self) -> u64 {
+        self.records.pushed_bulk_bytes() - self.flushed.bulk_bytes
     }
 }
 
 impl Store {
-    /// Returns the approximate heap size of the unflushed history.
+    /// Returns the approximate heap size of the unflushed history. Bulk deletions take almost no
+    /// memory, so they count enough to start a flush, but not enough to stall writes.
     pub fn unflushed_bytes(&self) -> usize {
         let data = self.data.read();
-        (data.records.pushed_bytes() - data.flushed.bytes) as usize
+        (data.unflushed_heap_bytes() + data.unflushed_bulk_bytes().min(memory_budget::FLUSH.bytes() as u64)) as usize
     }
 
     /// Returns the most disk space that a flush needs if clients write nothing more, but delete every
     /// key. No file can be deleted before that flush.
     pub fn flush_bytes_max(&self) -> u64 {
-        let unflushed_bytes = self.unflushed_bytes() as u64;
         let data = self.data.read();
+        let unflushed_bytes = data.unflushed_heap_bytes() + data.unflushed_bulk_bytes();
         unflushed_bytes + tombstone_bytes_max(data.index.live_keys(), data.key_bytes)
     }
 
@@ -84,7 +112,10 @@ impl Store {
         if data.generation == unflushed.generation {
             // `unflushed` shares what this drops, so little is freed under the locks.
             let bytes = unflushed.records.pushed_bytes();
-            data.flushed = Flushed { revision: unflushed.revision, bytes, dropped: Arc::default() };
+            let bulk_bytes = unflushed.records.pushed_bulk_bytes();
+            // A batch would keep its deleted keys in memory after their compaction.
+            let heap_bytes = if bulk_bytes > data.flushed.bulk_bytes { 0 } else { heap_bytes };
+            data.flushed = Flushed { revision: unflushed.revision, bytes, bulk_bytes, dropped: Arc::default() };
             data.records.set_files(files);
             data.records.trim(bytes, heap_bytes.min(memory_budget::cache_bytes_max() as u64));
             drop(data.index.trim_key_count_log());

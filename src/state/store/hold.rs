@@ -94,6 +94,12 @@ impl Store {
         self.holds.add(revision, state)
     }
 
+    /// Like [`Store::hold`], without a view. Returns `None` if `revision` is compacted.
+    pub fn try_hold(&self, revision: i64) -> Option<Hold> {
+        let data = self.data.read();
+        (data.compact_revision <= revision).then(|| self.holds.add(revision, State::Retained))
+    }
+
     /// Returns a view in which the revision of `hold` is readable, or `None` if it was evicted. The
     /// view may be newer than the hold.
     pub fn held_view(&self, hold: &Hold) -> Option<View> {

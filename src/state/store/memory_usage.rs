@@ -4,6 +4,10 @@ use super::Store;
 
 /// The memory per lease that a manifest or an export takes to list and encode it.
 const LISTED_LEASE_BYTES: u64 = 96;
+/// A delete adds about 160 bytes for each leaf, which holds 32 to 64 short keys.
+const DELETE_BYTES_PER_KEY: u64 = 4;
+/// Long keys fill a leaf sooner, and their tombstones fill more blocks of a data file.
+const KEY_BYTES_PER_DELETE_BYTE: u64 = 64;
 
 /// Memory usage in bytes. The block cache is excluded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -21,7 +25,13 @@ impl Store {
     /// Receiving a snapshot opens a second set of data files, and every manifest lists the leases.
     pub fn peak_bytes(&self) -> u64 {
         let file_bytes: u64 = self.data.read().records.files().iter().map(|file| file.memory_bytes()).sum();
-        file_bytes + self.lease_count() as u64 * LISTED_LEASE_BYTES
+        file_bytes.max(self.delete_bytes_max()) + self.lease_count() as u64 * LISTED_LEASE_BYTES
+    }
+
+    /// Returns the most memory that applying and flushing one delete of every key adds.
+    pub fn delete_bytes_max(&self) -> u64 {
+        let data = self.data.read();
+        data.index.live_keys() * DELETE_BYTES_PER_KEY + data.key_bytes / KEY_BYTES_PER_DELETE_BYTE
     }
 
     /// Estimates memory usage by scanning the index, or a sample of a large one. The scan takes

@@ -15,6 +15,7 @@ pub mod compaction;
 pub mod export;
 pub mod flush;
 pub mod hold;
+pub mod lease_keys;
 pub mod memory_usage;
 pub mod restore;
 pub mod scan;
@@ -225,21 +226,7 @@ impl Store {
         revisions_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<SharedBatch>, CompactedAt> {
-        self.batches_after(after, ReadLimits { up_to, revisions_max, bytes_max }, true)
-    }
-
-    /// Like [`Store::history`], but omits previous records that would have to be looked up.
-    ///
-    /// # Errors
-    /// See [`Store::history`].
-    pub fn history_without_previous(
-        &self,
-        after: i64,
-        up_to: i64,
-        revisions_max: usize,
-        bytes_max: usize,
-    ) -> Result<Vec<SharedBatch>, CompactedAt> {
-        self.batches_after(after, ReadLimits { up_to, revisions_max, bytes_max }, false)
+        self.batches_after(after, ReadLimits { up_to, revisions_max, bytes_max, batch_bytes_max: usize::MAX }, true)
     }
 
     /// Returns true if the history after revision `after` can be read without blocking.
@@ -255,7 +242,12 @@ impl Store {
         (records.first_heap_revision().max(after + 1)..=revision).map_while(move |main| records.batch(main).cloned())
     }
 
-    fn batches_after(
+    /// Like [`Store::history`], with all limits. Unless `needs_previous` is set, it omits previous
+    /// records that would have to be looked up.
+    ///
+    /// # Errors
+    /// See [`Store::history`].
+    pub fn batches_after(
         &self,
         after: i64,
         limits: ReadLimits,
@@ -273,6 +265,11 @@ impl Store {
     pub fn sizes(&self) -> Sizes {
         let data = self.data.read();
         Sizes { keys: data.index.live_keys(), ..data.sizes }
+    }
+
+    /// Returns the size of a key's record, or 0 if the key does not exist.
+    pub fn record_bytes(&self, key: &[u8]) -> u64 {
+        self.data.read().index.get(key).map_or(0, |entry| entry.live_bytes())
     }
 
     /// Returns a lease with its keys. There may be a million keys, and lease changes block while

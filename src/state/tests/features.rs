@@ -190,7 +190,7 @@ fn large_delete_range_takes_one_revision() {
     let pinned = store.view();
     let (applied, effects) = store.apply(&delete("k", "l"));
     assert_eq!(applied.revision, 1503);
-    assert_eq!(effects.events.unwrap().changes.len(), 1500);
+    assert_eq!(effects.events.unwrap().change_count(), 1500);
     assert_eq!(get_all(&store), "z=1@1502");
     assert_eq!(pinned.count(b"k", b"l"), 1500);
     store.view().index.check_invariants();
@@ -650,8 +650,8 @@ fn replace_installs_the_entire_state() {
     };
     assert_eq!(revisions(&follower, 4), revisions(&leader, 4), "history is complete from the compacted revision on");
     assert_eq!(
-        follower.history(5, 10, 10, usize::MAX),
-        leader.history(5, 10, 10, usize::MAX),
+        with_loaded_previous(&follower, follower.history(5, 10, 10, usize::MAX).unwrap()),
+        leader.history(5, 10, 10, usize::MAX).unwrap(),
         "previous values match too"
     );
     assert_eq!(pinned.count(b"a", b"c"), 2, "a pinned view is unaffected");

@@ -4,6 +4,7 @@
 mod access_model;
 mod auth;
 mod features;
+mod large_deletes;
 mod model;
 mod property;
 
@@ -108,6 +109,17 @@ fn restart(store: &Store, dir: &Arc<DataFiles>, is_crash: bool) -> Store {
     let manifest = Manifest::new(AppliedState::default(), &meta, flush(store, &unflushed, dir, 0).unwrap());
     let stored = StoredManifest::from_bytes(&manifest.stored.to_bytes()).unwrap();
     Manifest::open(dir, stored).unwrap().load().unwrap().store
+}
+
+/// Returns `batches` with the previous records that are not compacted.
+fn with_loaded_previous(store: &Store, mut batches: Vec<SharedBatch>) -> Vec<SharedBatch> {
+    for change in batches.iter_mut().flat_map(|batch| &mut Arc::make_mut(batch).changes) {
+        if let Some(Previous::Unloaded(version)) = change.previous {
+            let record = store.view().locate_version(change.record.key(), version);
+            change.previous = record.map(|record| Previous::Loaded(record.must_load()));
+        }
+    }
+    batches
 }
 
 /// Formats each record as `key=value@mod_revision`.

@@ -12,6 +12,7 @@ use super::*;
 use crate::base::tunable::test_size;
 use crate::persist::gc;
 use crate::state::auth::Caller;
+use crate::state::mvcc::history::ReadLimits;
 
 /// Few enough keys that operations collide, but enough for a tree of several levels. Some are
 /// prefixes of others, some contain zero bytes, and some are long.
@@ -392,16 +393,20 @@ impl Harness {
             response if mode == ResponseMode::Deferred => assert_eq!(response, expected.response),
             response => assert_eq!(response.err(), expected.response.err()),
         }
-        assert_eq!(effects.events, other_effects.events);
+        assert_eq!(
+            with_loaded_previous(&self.store, Vec::from_iter(effects.events.clone())),
+            with_loaded_previous(&self.uncompacted, Vec::from_iter(other_effects.events))
+        );
         if self.model.revision() == before {
             assert_eq!(effects.events, None);
             return;
         }
         let batch = effects.events.expect("the revision advanced");
-        assert_batch(&batch, &self.model.events[&batch.revision]);
-        for (sub, change) in batch.changes.iter().enumerate() {
-            let revision = Revision { main: batch.revision, sub: sub as i64 };
-            self.written.insert(revision, change.record.key().to_vec());
+        let listed = self.history(before).remove(0);
+        assert_batch(&listed, &self.model.events[&batch.revision]);
+        assert!(batch.records().eq(listed.records()));
+        for (revision, _, record) in batch.records() {
+            self.written.insert(revision, record.key().to_vec());
         }
     }
 
@@ -491,7 +496,7 @@ impl Harness {
         let view = self.store.view();
         view.index.for_each(|entry| {
             for (pos, version) in entry.versions().enumerate() {
-                let bytes = view.records.get(version).as_bytes().len() as u64;
+                let bytes = view.records.locate(version).must_load().as_bytes().len() as u64;
                 if pos == 0 && !version.is_tombstone {
                     expected.live_bytes += bytes;
                     expected.keys += 1;
@@ -528,7 +533,7 @@ impl Harness {
             let batches = self.store.history(after, i64::MAX, usize::MAX, usize::MAX).unwrap();
             let Some(last) = batches.last() else { return all };
             after = last.revision;
-            all.extend(batches);
+            all.extend(with_loaded_previous(&self.store, batches));
         }
     }
 
@@ -542,20 +547,36 @@ impl Harness {
             assert_eq!(batch.revision, *revision);
             if batch.revision > compacted {
                 assert_batch(batch, events);
+                self.check_parts(batch);
             }
         }
         if compacted > 1 {
             assert_eq!(self.store.history(compacted - 2, i64::MAX, 1, 1), Err(CompactedAt(compacted)));
         }
-        let slice = self.store.history(compacted.max(1), i64::MAX, 3, usize::MAX).unwrap();
+        let slice =
+            with_loaded_previous(&self.store, self.store.history(compacted.max(1), i64::MAX, 3, usize::MAX).unwrap());
         let mut after = all.iter().filter(|batch| batch.revision > compacted.max(1)).take(3).peekable();
         assert_eq!(slice.is_empty(), after.peek().is_none());
         assert!(slice.iter().zip(after).all(|(actual, expected)| actual == expected));
-        let bare = self.store.history_without_previous(compacted.max(1), i64::MAX, 3, usize::MAX).unwrap();
+        let limits =
+            ReadLimits { up_to: i64::MAX, revisions_max: 3, bytes_max: usize::MAX, batch_bytes_max: usize::MAX };
+        let bare = self.store.batches_after(compacted.max(1), limits, false).unwrap();
         assert!(bare.iter().flat_map(|batch| batch.records()).eq(slice.iter().flat_map(|batch| batch.records())));
         self.check_history_of_keys(&all[all.partition_point(|batch| batch.revision <= compacted)..]);
         self.check_history_of_keys(slice.get(1..).unwrap_or_default());
         assert_eq!(self.store.view().history_of_keys(&[], compacted - 1, i64::MAX), None);
+    }
+
+    /// Checks that reading a revision in parts gives the same records.
+    fn check_parts(&self, batch: &EventBatch) {
+        let view = self.store.view();
+        let mut subs = view.sub_revisions_in(batch.revision, &[0], &[0]);
+        let mut records = Vec::new();
+        while let part @ [.., (last, _)] = &view.read_part(batch.revision, subs.clone(), false).unwrap()[..] {
+            records.extend(part.iter().map(|(_, change)| change.record.clone()));
+            subs.start = last + 1;
+        }
+        assert!(batch.changes.iter().map(|change| &change.record).eq(&records));
     }
 
     /// Checks that reading consecutive batches by key gives the same result.
@@ -565,7 +586,8 @@ impl Harness {
             batches.iter().flat_map(|batch| &batch.changes).map(|change| change.record.key()).collect();
         keys.sort_unstable();
         keys.dedup();
-        assert_eq!(self.store.view().history_of_keys(&keys, first.revision - 1, last.revision).unwrap(), batches);
+        let by_key = self.store.view().history_of_keys(&keys, first.revision - 1, last.revision).unwrap();
+        assert_eq!(with_loaded_previous(&self.store, by_key), batches);
     }
 
     fn check_counts(&self) {
@@ -672,7 +694,7 @@ fn assert_batch(batch: &EventBatch, expected: &[ModelEvent]) {
             Some(kv) => record(key, kv),
             None => Record::tombstone(key, batch.revision),
         },
-        previous: before.as_ref().map(|kv| record(key, kv)),
+        previous: before.as_ref().map(|kv| Previous::Loaded(record(key, kv))),
     });
     assert_eq!(batch.changes, expected.collect::<Vec<_>>(), "revision {}", batch.revision);
 }

@@ -13,7 +13,11 @@ use crate::proto::{Revision, take_varint};
 pub(super) struct BlockIndex {
     first_main: i64,
     /// `(main - first_main) << 32 | sub` of each record, strictly ascending.
+    /// With `run_ends`, only that of each run's first record.
     revisions: Vec<u64>,
+    /// The ordinal after each run of consecutive sub-revisions, such as the tombstones of one delete.
+    /// It is empty unless the index is complete and runs make it smaller.
+    run_ends: Vec<u32>,
     /// The record blocks, followed by the entry blocks. Each kind covers every record once.
     blocks: Vec<BlockInfo>,
     pub record_blocks: usize,
@@ -58,7 +62,7 @@ impl BlockIndex {
     }
 
     pub fn record_count(&self) -> usize {
-        self.revisions.len()
+        self.run_ends.last().map_or(self.revisions.len(), |end| *end as usize)
     }
 
     pub fn block_count(&self) -> usize {
@@ -66,12 +70,45 @@ impl BlockIndex {
     }
 
     pub fn revision(&self, ordinal: usize) -> Revision {
-        self.unpack(self.revisions[ordinal])
+        if self.run_ends.is_empty() {
+            return self.unpack(self.revisions[ordinal]);
+        }
+        let run = self.run_ends.partition_point(|end| *end as usize <= ordinal);
+        self.unpack(self.revisions[run] + (ordinal - self.run_start(run)) as u64)
+    }
+
+    fn run_start(&self, run: usize) -> usize {
+        run.checked_sub(1).map_or(0, |previous| self.run_ends[previous] as usize)
+    }
+
+    /// Frees the spare capacity of a complete index, and merges its runs if that saves memory.
+    fn shrink(&mut self) {
+        let runs = self.revisions.chunk_by(|a, b| a + 1 == *b && a >> 32 == b >> 32);
+        if runs.clone().count() * 2 <= self.revisions.len() {
+            for run in runs.clone() {
+                self.run_ends.push(self.run_ends.last().unwrap_or(&0) + run.len() as u32);
+            }
+            self.revisions = runs.map(|run| run[0]).collect();
+        }
+        // Unlike `shrink_to_fit`, a copy always frees the spare capacity.
+        self.revisions = self.revisions.clone();
+        self.run_ends = self.run_ends.clone();
+        self.blocks = self.blocks.clone();
     }
 
     /// Returns the ordinal of `revision`, or as the error that of the next record.
     pub fn find(&self, revision: Revision) -> Result<usize, usize> {
-        self.revisions.binary_search_by_key(&revision, |packed| self.unpack(*packed))
+        match self.revisions.binary_search_by_key(&revision, |packed| self.unpack(*packed)) {
+            found if self.run_ends.is_empty() => found,
+            Ok(run) => Ok(self.run_start(run)),
+            Err(0) => Err(0),
+            Err(next) => {
+                let first = self.unpack(self.revisions[next - 1]);
+                let mut ordinals = self.run_start(next - 1)..self.run_start(next);
+                let offset = (first.main == revision.main).then(|| (revision.sub - first.sub) as usize);
+                offset.and_then(|offset| ordinals.nth(offset)).ok_or(self.run_start(next))
+            }
+        }
     }
 
     /// Returns the record block that holds `ordinal`.
@@ -100,7 +137,7 @@ impl BlockIndex {
     }
 
     pub fn memory_bytes(&self) -> usize {
-        size_of_val(&*self.revisions) + size_of_val(&*self.blocks)
+        size_of_val(&*self.revisions) + size_of_val(&*self.run_ends) + size_of_val(&*self.blocks)
     }
 
     pub fn encode(&self) -> Vec<u8> {
@@ -138,8 +175,24 @@ impl BlockIndex {
             }
             index.push_block(bytes, crc, index.record_count())?;
         }
-        // Unlike `shrink_to_fit`, a copy always frees the spare capacity.
-        (index.revisions, index.blocks) = (index.revisions.clone(), index.blocks.clone());
+        index.shrink();
         (first_main > 0 && entries > 0 && entries == index.record_count()).then_some(index)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn runs_are_smaller_and_find_the_same_ordinals() {
+        let all = || (1..7).flat_map(|main| (0..30).map(move |sub| Revision { main, sub }));
+        let revisions: Vec<_> = all().filter(|at| [2, 3, 5].contains(&at.main) && at.sub % 13 > 1).collect();
+        let mut index = BlockIndex::new(2);
+        revisions.iter().for_each(|revision| index.push_revision(*revision).unwrap());
+        index.shrink();
+        assert!(index.memory_bytes() < 2 * revisions.len());
+        assert!((0..index.record_count()).map(|ordinal| index.revision(ordinal)).eq(revisions.iter().copied()));
+        all().for_each(|revision| assert_eq!(index.find(revision), revisions.binary_search(&revision)));
     }
 }

@@ -4,7 +4,6 @@ use super::contract::format_events;
 use super::*;
 use crate::state::{Command, Store};
 use crate::storage::data_file::DataFiles;
-use crate::storage::data_file::tests::uncached;
 
 /// A leader's store, and a follower's store with its hub.
 struct Fixture {
@@ -234,7 +233,6 @@ fn history_in_files_and_on_the_heap_is_delivered_in_order() {
     let expected: Vec<_> = (3..1510).map(|n| format!("PUT a={n} @{n} was {}", n - 1)).collect();
     while received.len() < expected.len() {
         let response = wait_for_next(&mut client).unwrap();
-        assert!(!response.events.iter().flat_map(|event| event.kv.iter().chain(&event.prev_kv)).any(Record::is_stored));
         received.extend(format_events(&response));
     }
     assert_eq!(received, expected);
@@ -247,14 +245,16 @@ fn uncached_previous_record_is_loaded_or_ends_the_stream() {
     let mut client = Client::new(&hub);
     client.watch(with_prev_kv(key("a")));
     assert!(client.next().created);
-    let delete = |is_readable| {
-        history.0.lock().records.values_mut().for_each(|record| *record = uncached(record, is_readable));
-        write(&history, &hub, &[("a", None)]);
+    let delete = |is_readable: bool| {
+        let mut batch = history.apply(&[("a", None)]).unwrap();
+        let version = Version { main: batch.revision - 1, sub: u32::from(!is_readable), ..Version::default() };
+        Arc::make_mut(&mut batch).changes[0].previous = Some(Previous::Unloaded(version));
+        hub.publish(&[batch], history.revision());
     };
     delete(true);
     client.request_progress();
     let previous = wait_for_next(&mut client).unwrap().events.remove(0).prev_kv.unwrap();
-    assert!(!previous.is_stored() && previous.value() == b"1");
+    assert_eq!(previous.value(), b"1");
     assert_eq!(client.next().header, Some(header(3)), "progress follows the event");
     write(&history, &hub, &[("a", Some("2"))]);
     client.next();

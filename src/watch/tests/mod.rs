@@ -2,11 +2,13 @@
 
 mod contract;
 mod install;
+mod large;
 mod property;
 mod resume;
 mod threads;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -19,10 +21,11 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::{CompactedAt, History, Hub, Options, StreamOptions, WatchStream};
+use super::range_index::KeyRange;
+use super::{CompactedAt, HeldRevision, History, Hub, Options, StreamOptions, WatchStream};
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
-use crate::proto::{Put, Record, etcdserverpb as pb};
-use crate::state::{Change, ChangeKind, EventBatch};
+use crate::proto::{Put, Record, RecordRef, RecordSource, Version, etcdserverpb as pb};
+use crate::state::{Change, ChangeKind, EventBatch, Previous};
 
 /// An in-memory [`History`] that supports compaction and fault injection.
 #[derive(Debug, Default)]
@@ -86,12 +89,12 @@ impl FakeHistory {
                     (ChangeKind::Delete, Record::tombstone(key, revision))
                 }
             };
-            changes.push(Change { kind, record, previous });
+            changes.push(Change { kind, record, previous: previous.map(Previous::Loaded) });
         }
         if changes.is_empty() {
             return None;
         }
-        let batch = Arc::new(EventBatch { revision, changes });
+        let batch = Arc::new(EventBatch::new(revision, changes));
         state.batches.insert(revision, batch.clone());
         state.revision = revision;
         Some(batch)
@@ -163,10 +166,79 @@ impl History for FakeHistory {
             let changes: Vec<_> =
                 batch.changes.iter().filter(|change| keys.contains(&change.record.key())).cloned().collect();
             state.changes_read += changes.len();
-            (!changes.is_empty()).then(|| Arc::new(EventBatch { revision, changes }))
+            (!changes.is_empty()).then(|| Arc::new(EventBatch::new(revision, changes)))
         });
         (after >= state.compacted).then(|| batches.collect())
     }
+
+    fn locate(&self, _: &[u8], version: Version) -> Option<RecordRef> {
+        let record = self
+            .0
+            .lock()
+            .batches
+            .get(&version.main)?
+            .changes
+            .get(version.sub as usize)
+            .map(|change| change.record.clone());
+        Some(RecordRef::Stored(Arc::new(Uncached(record)), version))
+    }
+
+    fn hold(self: Arc<Self>, revision: i64) -> Option<Arc<dyn HeldRevision>> {
+        let state = self.0.lock();
+        Some(Arc::new(HeldBatch {
+            batch: state.batches.get(&revision)?.clone(),
+            has_previous: revision > state.compacted,
+        }))
+    }
+}
+
+/// A file that needs a blocking read, which fails if there is no record.
+struct Uncached(Option<Record>);
+
+impl RecordSource for Uncached {
+    fn try_read(&self, _: &Version) -> Option<Record> {
+        None
+    }
+
+    fn read(&self, _: &Version) -> std::io::Result<Record> {
+        self.0.clone().ok_or_else(|| std::io::ErrorKind::InvalidData.into())
+    }
+}
+
+/// A revision of a [`FakeHistory`], which is read one change at a time.
+#[derive(Debug)]
+struct HeldBatch {
+    batch: Arc<EventBatch>,
+    has_previous: bool,
+}
+
+impl HeldRevision for HeldBatch {
+    fn has_previous(&self) -> bool {
+        self.has_previous
+    }
+
+    fn sub_revisions_in(&self, _: &KeyRange) -> Option<Range<u32>> {
+        Some(0..self.batch.change_count())
+    }
+
+    fn read_part(&self, subs: Range<u32>, needs_previous: bool) -> Option<Vec<(u32, Change)>> {
+        let change = self.batch.changes[subs.start as usize].clone();
+        let first = self.batch.changes.iter().find(|first| first.record.key() == change.record.key())?;
+        let previous = first.previous.clone().filter(|_| needs_previous && change.previous.is_some());
+        Some(vec![(subs.start, Change { previous, ..change })])
+    }
+
+    fn read_previous(&self, _: &[u8], _: Version) -> Option<Record> {
+        unreachable!("the batch has its previous records")
+    }
+}
+
+/// Returns the previous record of a change in a [`FakeHistory`].
+fn previous_record(change: &Change) -> Option<&Record> {
+    change.previous.as_ref().map(|previous| match previous {
+        Previous::Loaded(record) => record,
+        Previous::Unloaded(_) => unreachable!("the history keeps every record in memory"),
+    })
 }
 
 fn header(revision: i64) -> pb::ResponseHeader {
@@ -250,11 +322,11 @@ impl Client {
     }
 
     fn wait_until_woken(&self) {
-        for _ in 0..60_000 {
+        for _ in 0..600_000 {
             if self.woken() {
                 return;
             }
-            std::thread::sleep(std::time::Duration::from_millis(1));
+            std::thread::sleep(std::time::Duration::from_micros(100));
         }
         panic!("the stream was not woken");
     }

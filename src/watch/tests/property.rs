@@ -194,7 +194,7 @@ impl Watch {
             // before the revision.
             let first = batch.changes.iter().find(|first| first.record.key() == change.record.key()).unwrap();
             let expects_prev_kv = self.request.prev_kv && change.previous.is_some();
-            let previous = first.previous.as_ref().filter(|_| expects_prev_kv);
+            let previous = super::previous_record(first).filter(|_| expects_prev_kv);
             check!(event.prev_kv.as_ref() == previous || at_compacted, "wrong prev_kv for {change:?} in {event:?}");
         }
         match received.next() {
@@ -322,7 +322,13 @@ impl Checker {
 
 /// Returns limits so small that groups and history yield only a few batches at a time.
 fn small_limits() -> Options {
-    Options { fragment_bytes: FRAGMENT_BYTES, window_bytes_max: 900, slice_bytes_max: 400, ..Options::default() }
+    Options {
+        fragment_bytes: FRAGMENT_BYTES,
+        window_bytes_max: 900,
+        slice_bytes_max: 400,
+        response_bytes_max: 200,
+        ..Options::default()
+    }
 }
 
 /// Returns limits so large that only the order of events and reads matters.

@@ -42,7 +42,10 @@ fn resume(history: &FakeHistory, hub: &Arc<Hub>, requests: &[pb::WatchCreateRequ
         for (_, batch) in state.batches.range(request.start_revision..) {
             for change in batch.changes.iter().filter(|change| range.contains(change.record.key())) {
                 let first = batch.changes.iter().find(|first| first.record.key() == change.record.key()).unwrap();
-                expected.push((Some(change.record.clone()), first.previous.clone().filter(|_| request.prev_kv)));
+                expected.push((
+                    Some(change.record.clone()),
+                    super::previous_record(first).cloned().filter(|_| request.prev_kv),
+                ));
             }
         }
         assert!(*events == expected, "{request:?}");

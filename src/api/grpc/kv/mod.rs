@@ -12,6 +12,7 @@ use pb::request_op::Request as Op;
 use pb::response_op::Response as OpResponse;
 
 use super::authn::{Authenticator, Credentials};
+use super::limits::copy_budget::Copies;
 use super::limits::quota::{self, Quota};
 use super::limits::response_budget::ResponseBudget;
 use super::{Error, Limits, header, validate};
@@ -150,7 +151,9 @@ impl Kv {
         credentials: &Credentials,
         request: pb::PutRequest,
     ) -> Result<Reply<pb::PutResponse>, Error> {
-        let _permit = self.quota.admit(quota::put_cost(&request)).await?;
+        let copies = Copies::of_put(self.node.store(), &request);
+        let _copy_permit = self.quota.admit_copies(copies).await?;
+        let _permit = self.quota.admit(quota::put_cost(&request) + copies.bytes).await?;
         validate::put(&request)?;
         validate::size(&request, &self.limits)?;
         let ApplyResult { revision, response } = self.access.propose(credentials, Command::Put(request)).await?;
@@ -199,7 +202,9 @@ impl Kv {
         credentials: &Credentials,
         request: pb::TxnRequest,
     ) -> Result<Reply<pb::TxnResponse>, Error> {
-        let _permit = self.quota.admit(quota::txn_cost(&request)).await?;
+        let copies = Copies::of_txn(self.node.store(), &request);
+        let _copy_permit = self.quota.admit_copies(copies).await?;
+        let _permit = self.quota.admit(quota::txn_cost(&request) + copies.bytes).await?;
         match validate::txn(&request, &self.limits) {
             // etcd's check misses a deletion without an upper bound, so a source's revision can
             // change a key twice.

@@ -1,6 +1,7 @@
 //! Admission control and backpressure: limits on the size of a request, on the memory that
 //! requests and responses hold, and on the size of the store.
 
+pub mod copy_budget;
 pub mod large_record;
 pub mod quota;
 pub mod request_budget;

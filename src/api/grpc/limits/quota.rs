@@ -8,6 +8,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use tokio::sync::SemaphorePermit;
+
+use super::copy_budget::{Copies, CopyBudget};
 use crate::api::faults::Faults;
 use crate::api::grpc::Error;
 use crate::proto::etcdserverpb as pb;
@@ -26,18 +29,32 @@ pub struct Quota {
     /// one.
     raising: AtomicBool,
     faults: Option<Arc<Faults>>,
+    copy_budget: CopyBudget,
 }
 
 impl Quota {
     /// Creates a quota of `bytes_max` bytes. `None` disables it.
     pub fn new(node: Arc<Node>, bytes_max: Option<u64>) -> Self {
-        Self { node, bytes_max, raising: AtomicBool::new(false), faults: None }
+        Self { node, bytes_max, raising: AtomicBool::new(false), faults: None, copy_budget: CopyBudget::default() }
     }
 
     /// Lets a test cluster simulate a full disk.
     #[must_use]
     pub fn with_faults(self, faults: Option<Arc<Faults>>) -> Self {
         Self { faults, ..self }
+    }
+
+    /// Admits the values that a request copies to their memory budget. The caller keeps
+    /// the permit until the request has been applied.
+    ///
+    /// # Errors
+    /// See [`CopyBudget::admit`]. Times out if earlier writes hold the budget for too long.
+    pub async fn admit_copies(&self, copies: Copies) -> Result<Option<SemaphorePermit<'_>>, Error> {
+        if copies.bytes == 0 {
+            return Ok(None);
+        }
+        let permit = Box::pin(tokio::time::timeout(self.node.request_timeout(), self.copy_budget.admit(copies))).await;
+        permit.map_err(|_| raft::Error::Timeout)?.map(Some)
     }
 
     /// Admits a request that adds `cost` bytes, as estimated by functions such as [`put_cost`]. A

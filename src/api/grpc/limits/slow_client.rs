@@ -5,17 +5,11 @@
 //! cannot notice a stalled client. A watchdog task drops the resource instead, if the client reads
 //! less than `PROGRESS_BYTES_MIN` in one timeout period while other clients wait for it.
 
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::Bytes;
-use http_body::Frame;
 use parking_lot::Mutex;
 use tokio::time::sleep;
-use tonic::Status;
-use tonic::body::Body;
 
 use crate::base::blocking;
 use crate::base::task::{self, Task};
@@ -39,19 +33,14 @@ struct Slot<T> {
     resource: Option<T>,
     /// Bytes consumed since the watchdog last saw enough progress.
     progress_bytes: u64,
-    /// True while the response waits for the member instead of the client.
-    is_idle: bool,
 }
 
 impl<T: Send + 'static> Reclaimable<T> {
     /// Wraps `resource` and starts its watchdog. `is_contended` returns true if other clients are
     /// waiting for such a resource, or would have to.
     pub fn new(resource: T, timeout: Duration, is_contended: impl Fn() -> bool + Send + 'static) -> Self {
-        Self::with_periods(resource, timeout, move || periods_allowed(is_contended()))
-    }
-
-    fn with_periods(resource: T, timeout: Duration, periods_max: impl Fn() -> u32 + Send + 'static) -> Self {
-        let slot = Arc::new(Mutex::new(Slot { resource: Some(resource), progress_bytes: 0, is_idle: false }));
+        let periods_max = move || periods_allowed(is_contended());
+        let slot = Arc::new(Mutex::new(Slot { resource: Some(resource), progress_bytes: 0 }));
         let watchdog = task::spawn(reclaim_when_stalled(slot.clone(), timeout, periods_max));
         Self { slot, _watchdog: watchdog.abort_on_drop() }
     }
@@ -74,30 +63,6 @@ impl<T: Send + 'static> Drop for Reclaimable<T> {
     }
 }
 
-impl Reclaimable<Body> {
-    /// Wraps the body of an endless stream, whose client may pause for as long as `is_contended`
-    /// returns false. Any read counts as progress.
-    pub fn stream(body: Body, timeout: Duration, is_contended: impl Fn() -> bool + Send + 'static) -> Body {
-        Body::new(Self::with_periods(body, timeout, move || if is_contended() { 1 } else { u32::MAX }))
-    }
-}
-
-impl http_body::Body for Reclaimable<Body> {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let slot = &mut *self.slot.lock();
-        let Some(body) = &mut slot.resource else {
-            // The stream may be in the middle of a message, so it is reset.
-            return Poll::Ready(Some(Err(Status::unavailable("the client read too slowly"))));
-        };
-        let frame = Pin::new(body).poll_frame(cx);
-        (slot.is_idle, slot.progress_bytes) = (frame.is_pending(), PROGRESS_BYTES_MIN);
-        frame
-    }
-}
-
 fn periods_allowed(is_contended: bool) -> u32 {
     if is_contended { 1 } else { UNCONTENDED_PERIODS_MAX }
 }
@@ -114,7 +79,7 @@ async fn reclaim_when_stalled<T: Send + 'static>(
         let periods_max = periods_max();
         let resource = {
             let mut slot = slot.lock();
-            if slot.is_idle || slot.progress_bytes >= PROGRESS_BYTES_MIN {
+            if slot.progress_bytes >= PROGRESS_BYTES_MIN {
                 (slot.progress_bytes, periods) = (0, 0);
             }
             if periods < periods_max {
@@ -134,7 +99,7 @@ mod tests {
 
     /// Returns the period in which a client that reads `reads` in turn and then stalls is aborted.
     async fn aborted_in(is_contended: bool, reads: &[u64]) -> usize {
-        let slot = Arc::new(Mutex::new(Slot { resource: Some(()), progress_bytes: 0, is_idle: false }));
+        let slot = Arc::new(Mutex::new(Slot { resource: Some(()), progress_bytes: 0 }));
         let periods = Mutex::new(0_usize);
         let end_period = || {
             let mut periods = periods.lock();
@@ -153,29 +118,5 @@ mod tests {
         assert_eq!(aborted_in(true, &[bytes; 5]).await, 6);
         assert_eq!(aborted_in(true, &[1; 5]).await, 1);
         assert_eq!(aborted_in(false, &[0, 0, 3 * bytes]).await, 3 + UNCONTENDED_PERIODS_MAX as usize);
-    }
-
-    #[tokio::test]
-    async fn stream_is_reclaimed_only_if_unread_and_contended() {
-        use futures_util::{FutureExt, StreamExt, stream};
-        use http_body_util::{BodyExt, StreamBody};
-
-        let timeout = Duration::from_millis(1);
-        let [mut unread, mut uncontended, mut idle] =
-            [(1, true), (1, false), (0, true)].map(|(frames, is_contended)| {
-                let frames = stream::iter(0..frames).map(|_| Ok::<_, Status>(Frame::data(Bytes::new())));
-                let mut body = Reclaimable::stream(
-                    Body::new(StreamBody::new(frames.chain(stream::pending()))),
-                    timeout,
-                    move || is_contended,
-                );
-                body.frame().now_or_never();
-                body
-            });
-        for _ in 0..3 * UNCONTENDED_PERIODS_MAX {
-            sleep(2 * timeout).await;
-        }
-        assert!(unread.frame().now_or_never().unwrap().unwrap().is_err());
-        assert!(uncontended.frame().now_or_never().is_none() && idle.frame().now_or_never().is_none());
     }
 }

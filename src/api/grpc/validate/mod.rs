@@ -55,6 +55,9 @@ pub enum Error {
     /// The request exceeds `--max-request-bytes`.
     #[error("request is too large")]
     TooLarge,
+    /// A transaction's `ignore_value` puts exceed their memory budget. etcd has no such limit.
+    #[error("the ignore_value puts in this transaction copy too much data; split it, or raise --memory-limit")]
+    CopiesTooLarge,
     /// The TTL exceeds [`TTL_SECONDS_MAX`].
     #[error("too large lease TTL")]
     LeaseTtlTooLarge,

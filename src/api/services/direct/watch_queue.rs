@@ -13,7 +13,7 @@ use crate::proto::etcdserverpb as pb;
 
 /// The size of the queued responses, as in a client's stream window. Later events stay in the
 /// member's history. A larger response is queued alone.
-const QUEUED_BYTES_MAX: usize = 2 << 20;
+const QUEUED_BYTES_MAX: usize = 256 << 10;
 
 type Item = Result<pb::WatchResponse, Status>;
 

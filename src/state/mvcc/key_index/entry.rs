@@ -4,7 +4,8 @@ use std::ops::Range;
 
 use super::leaf::Entry;
 use super::sparse::is_bit_set;
-use crate::proto::{Revision, Version};
+use super::versions::OlderVersions;
+use crate::proto::{Record, Revision, Version};
 
 impl<'a> Entry<'a> {
     /// Returns a copy of the key.
@@ -18,10 +19,38 @@ impl<'a> Entry<'a> {
         self.leaf.keys.len_of(self.pos)
     }
 
-    /// Returns the newest version, which may be a tombstone.
+    /// Returns the newest version, which may be a tombstone. That takes a checksum of the key, so
+    /// scans prefer [`Entry::newest_revision`].
     #[inline]
     pub fn newest(self) -> Version {
-        Version::decode(&mut self.leaf.newest.get(self.pos)).expect("a leaf is well-formed")
+        self.deleted_at().map_or_else(|| self.newest_stored(), |revision| self.tombstone(revision))
+    }
+
+    /// Returns the revision of the newest version.
+    #[inline]
+    pub fn newest_revision(self) -> Revision {
+        self.deleted_at().unwrap_or_else(|| self.newest_stored().revision())
+    }
+
+    /// Returns the revision of the tombstone that follows the stored versions, if there is one.
+    #[inline]
+    pub(super) fn deleted_at(self) -> Option<Revision> {
+        if self.is_live() { None } else { self.leaf.tombstones.get(self.pos) }
+    }
+
+    /// Builds the version that deletes this key at `revision`.
+    pub(super) fn tombstone(self, revision: Revision) -> Version {
+        Version::of(revision, true, &Record::tombstone(&self.key(), revision.main))
+    }
+
+    #[inline]
+    pub(super) fn newest_stored(self) -> Version {
+        Version::decode(&mut self.leaf.versions.newest.get(self.pos)).expect("a leaf is well-formed")
+    }
+
+    #[inline]
+    pub(super) fn older(self) -> Option<&'a OlderVersions> {
+        self.leaf.versions.older.get(self.pos)
     }
 
     /// Returns true unless the key is deleted.
@@ -33,7 +62,7 @@ impl<'a> Entry<'a> {
     /// Returns the newest version, unless the key is deleted.
     #[inline]
     pub fn live(self) -> Option<Version> {
-        self.is_live().then(|| self.newest())
+        self.is_live().then(|| self.newest_stored())
     }
 
     /// Returns the size of the newest record, or 0 if the key is deleted.
@@ -44,7 +73,16 @@ impl<'a> Entry<'a> {
     /// Returns the version visible at `at_rev`, if the key existed then.
     #[inline]
     pub fn live_at(self, at_rev: i64) -> Option<Version> {
-        self.version_at(at_rev)?.live()
+        self.live_before(Revision { main: at_rev, sub: i64::MAX })
+    }
+
+    /// Returns the version visible just before `revision`, if the key existed then.
+    #[inline]
+    pub fn live_before(self, revision: Revision) -> Option<Version> {
+        if self.deleted_at().is_some_and(|deleted| deleted < revision) {
+            return None;
+        }
+        self.version_before(revision)?.live()
     }
 
     /// Returns true if the key existed at `at_rev`.
@@ -61,9 +99,12 @@ impl<'a> Entry<'a> {
     /// Returns the newest version older than `revision`.
     #[inline]
     pub fn version_before(self, revision: Revision) -> Option<Version> {
-        match self.newest() {
+        if let Some(deleted) = self.deleted_at().filter(|deleted| *deleted < revision) {
+            return Some(self.tombstone(deleted));
+        }
+        match self.newest_stored() {
             newest if newest.revision() < revision => Some(newest),
-            _ => self.leaf.older.get(self.pos)?.find_newest(|other| other < revision),
+            _ => self.older()?.find_newest(|other| other < revision),
         }
     }
 
@@ -71,23 +112,42 @@ impl<'a> Entry<'a> {
     /// something.
     #[inline]
     pub fn is_stale(self) -> bool {
-        is_bit_set(!self.leaf.live | self.leaf.older.bits(), self.pos)
+        is_bit_set(!self.leaf.live | self.leaf.versions.older.bits(), self.pos)
     }
 
     /// Iterates over all versions, newest first.
     pub fn versions(self) -> impl Iterator<Item = Version> + use<'a> {
-        std::iter::once(self.newest())
-            .chain(self.leaf.older.get(self.pos).into_iter().flat_map(|older| older.iter(|_| true)))
+        let tombstone = self.deleted_at().map(|revision| self.tombstone(revision));
+        tombstone
+            .into_iter()
+            .chain([self.newest_stored()])
+            .chain(self.older().into_iter().flat_map(|older| older.iter(|_| true)))
     }
 
     /// Visits the versions in `revisions`, newest first, decoding few others.
     #[inline]
     pub fn for_each_version_in(self, revisions: &Range<Revision>, mut visit: impl FnMut(Version)) {
-        let newest = self.newest();
+        if let Some(deleted) = self.deleted_at().filter(|deleted| revisions.contains(deleted)) {
+            visit(self.tombstone(deleted));
+        }
+        self.for_each_stored_in(revisions, visit);
+    }
+
+    /// Like [`Entry::for_each_version_in`], but cheaper, for a caller that needs only the revisions.
+    pub fn for_each_revision_in(self, revisions: &Range<Revision>, mut visit: impl FnMut(Revision)) {
+        if let Some(deleted) = self.deleted_at().filter(|deleted| revisions.contains(deleted)) {
+            visit(deleted);
+        }
+        self.for_each_stored_in(revisions, |version| visit(version.revision()));
+    }
+
+    #[inline]
+    fn for_each_stored_in(self, revisions: &Range<Revision>, mut visit: impl FnMut(Version)) {
+        let newest = self.newest_stored();
         if revisions.contains(&newest.revision()) {
             visit(newest);
         }
-        if let Some(older) = self.leaf.older.get(self.pos) {
+        if let Some(older) = self.older() {
             let older = older.iter(|revision| revision < revisions.end);
             older.take_while(|version| version.revision() >= revisions.start).for_each(visit);
         }

@@ -64,6 +64,11 @@ impl KeyCountLog {
         Arc::make_mut(&mut self.open).push(key, main, created);
     }
 
+    /// Records that the log lacks an item of revision `main`.
+    pub fn omit(&mut self, main: i64) {
+        self.since = self.since.max(main);
+    }
+
     /// Returns the approximate memory used.
     pub fn bytes(&self) -> usize {
         let runs = self.full.iter().map(|run| size_of::<Run>() + run.bytes.capacity());

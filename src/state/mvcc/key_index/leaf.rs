@@ -1,5 +1,6 @@
 //! Leaf nodes of the key index: keys in order, each with its encoded newest version. Older versions
-//! are in a sparse side array, because most keys have none.
+//! are in a sparse side array, because most keys have none. A deletion only sets a bit, until the
+//! key is written again or compacted.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -9,9 +10,10 @@ use super::separators::shortest_separator;
 use super::slices::Slices;
 use super::sparse::{SparseArray, with_gap};
 use super::stats::{Bounds, Stats, StatsDelta};
+use super::tombstones::Tombstones;
 use super::versions::{Garbage, OlderVersions};
 use crate::base::tunable::Tunable;
-use crate::proto::Version;
+use crate::proto::{Revision, Version};
 
 /// The most entries per leaf. Tests use small nodes, so that a few keys make a deep tree.
 pub const LEAF_MAX: Tunable<usize> = Tunable::new(64, 8);
@@ -32,10 +34,19 @@ pub type RightHalf<N> = (Box<[u8]>, N);
 pub struct Leaf {
     /// Shared between the copies of a leaf until a key is added or removed.
     pub keys: Arc<Keys>,
-    /// The newest version of each key.
-    pub newest: Slices,
+    /// Shared between the copies of a leaf until a key is put or compacted.
+    pub versions: triomphe::Arc<StoredVersions>,
     /// Bit `i` is set if entry `i` exists at the latest revision, so that counting is a popcount.
     pub live: u64,
+    /// Invariant: the newest stored version of each of these entries is a put.
+    pub tombstones: Tombstones,
+}
+
+/// The versions of a leaf's entries, except for [`Leaf::tombstones`].
+#[derive(Clone, Debug, Default)]
+pub struct StoredVersions {
+    /// The newest version of each key.
+    pub newest: Slices,
     /// Invariant: no element is empty.
     pub older: SparseArray<OlderVersions>,
 }
@@ -52,15 +63,24 @@ impl Leaf {
     pub fn new<'a>(entries: impl Iterator<Item = Entry<'a>>) -> Self {
         let entries: Vec<_> = entries.collect();
         let keys: Vec<_> = entries.iter().map(|entry| entry.key()).collect();
-        let newest = Slices::new(entries.iter().map(|entry| entry.leaf.newest.get(entry.pos)));
-        let mut leaf = Self { keys: Arc::new(Keys::new(&keys)), newest, live: 0, older: SparseArray::default() };
+        let newest = Slices::new(entries.iter().map(|entry| entry.leaf.versions.newest.get(entry.pos)));
+        let mut versions = StoredVersions { newest, older: SparseArray::default() };
+        let mut live = 0;
+        let mut tombstones = Tombstones::default();
         for (pos, entry) in entries.iter().enumerate() {
-            leaf.live |= u64::from(entry.is_live()) << pos;
-            if let Some(older) = entry.leaf.older.get(entry.pos) {
-                *leaf.older.get_or_default(pos) = older.clone();
+            live |= u64::from(entry.is_live()) << pos;
+            if let Some(older) = entry.older() {
+                *versions.older.get_or_default(pos) = older.clone();
+            }
+            if let Some(revision) = entry.deleted_at() {
+                tombstones.insert(pos, revision);
             }
         }
-        leaf
+        Self { keys: Arc::new(Keys::new(&keys)), versions: triomphe::Arc::new(versions), live, tombstones }
+    }
+
+    fn versions_mut(&mut self) -> &mut StoredVersions {
+        triomphe::Arc::make_mut(&mut self.versions)
     }
 
     /// Returns the number of entries.
@@ -87,8 +107,9 @@ impl Leaf {
 
     /// Returns the heap memory used.
     pub fn bytes(&self) -> usize {
-        let older: usize = (0..self.len()).filter_map(|pos| self.older.get(pos)).map(OlderVersions::bytes).sum();
-        self.keys.bytes() + self.newest.bytes() + self.older.bytes() + older
+        let older: usize = self.iter().filter_map(Entry::older).map(OlderVersions::bytes).sum();
+        let versions = size_of::<StoredVersions>() + self.versions.newest.bytes() + self.versions.older.bytes();
+        self.keys.bytes() + versions + older + self.tombstones.bytes()
     }
 
     /// Returns true if both leaves fit in one that the next insert does not split again.
@@ -136,26 +157,48 @@ impl Leaf {
     }
 
     /// Makes `version` the newest version of entry `pos`. Returns the change in statistics.
-    pub fn supersede(&mut self, pos: usize, version: &Version) -> StatsDelta {
-        debug_assert!(version.revision() > self.get(pos).newest().revision(), "{version:?} is out of order");
-        let before = EntryStats::of(self.get(pos));
-        self.older.get_or_default(pos).push(self.newest.get(pos));
-        self.set_newest(pos, version);
+    fn supersede(&mut self, pos: usize, version: &Version) -> StatsDelta {
+        let entry = self.get(pos);
+        debug_assert!(version.revision() > entry.newest_revision(), "{version:?} is out of order");
+        if version.is_tombstone && entry.is_live() && *version == entry.tombstone(version.revision()) {
+            return self.delete(pos, version.revision());
+        }
+        let before = EntryStats::of(entry);
+        if let Some(tombstone) = entry.deleted_at().map(|revision| entry.tombstone(revision)) {
+            self.tombstones.remove(pos);
+            self.push_version(pos, &tombstone);
+        }
+        self.push_version(pos, version);
         StatsDelta::between(before, self.get(pos))
+    }
+
+    /// Deletes the live entry `pos` at `revision`. Returns the change in statistics.
+    pub fn delete(&mut self, pos: usize, revision: Revision) -> StatsDelta {
+        let before = EntryStats::of(self.get(pos));
+        self.tombstones.insert(pos, revision);
+        self.live &= !(1 << pos);
+        StatsDelta::between(before, self.get(pos))
+    }
+
+    fn push_version(&mut self, pos: usize, version: &Version) {
+        let StoredVersions { newest, older } = self.versions_mut();
+        older.get_or_default(pos).push(newest.get(pos));
+        self.set_newest(pos, version);
     }
 
     fn set_newest(&mut self, pos: usize, version: &Version) {
         let mut encoded = Vec::with_capacity(VERSION_BYTES_MAX);
         version.encode(&mut encoded);
-        self.newest.set(pos, &encoded);
+        self.versions_mut().newest.set(pos, &encoded);
         self.live = self.live & !(1 << pos) | u64::from(!version.is_tombstone) << pos;
     }
 
     fn insert(&mut self, pos: usize, key: &[u8], version: &Version) {
         Arc::make_mut(&mut self.keys).insert(pos, key);
-        self.newest.insert(pos, &[]);
+        self.versions_mut().newest.insert(pos, &[]);
         self.live = with_gap(self.live, pos);
-        self.older.insert_gap(pos);
+        self.versions_mut().older.insert_gap(pos);
+        self.tombstones.insert_gap(pos);
         self.set_newest(pos, version);
     }
 
@@ -179,18 +222,27 @@ impl Leaf {
     /// not count, because a hot key is no sign of sequential inserts.
     fn is_latest_insert(&self, pos: usize) -> bool {
         let newest = self.get(pos).newest();
-        newest.number == 1 && self.iter().all(|other| other.newest().revision() <= newest.revision())
+        newest.number == 1 && self.iter().all(|other| other.newest_revision() <= newest.revision())
     }
 
     /// Moves the versions that a compaction at `at_rev` [drops](Entry::garbage_end) into `garbage`.
     pub fn compact(&mut self, at_rev: i64, garbage: &mut Garbage) {
         for pos in 0..self.len() {
-            if let Some((end, older)) = self.get(pos).garbage_end(at_rev).zip(self.older.get_mut(pos)) {
+            let entry = self.get(pos);
+            if let Some(revision) = entry.deleted_at().filter(|revision| revision.main <= at_rev) {
+                let tombstone = entry.tombstone(revision);
+                garbage.versions.push(entry.newest_stored());
+                self.tombstones.remove(pos);
+                self.set_newest(pos, &tombstone);
+            }
+            if let Some(end) = self.get(pos).garbage_end(at_rev)
+                && let Some(older) = self.versions_mut().older.get_mut(pos)
+            {
                 older.remove_before(end, garbage);
-                self.older.remove_if(pos, OlderVersions::is_empty);
+                self.versions_mut().older.remove_if(pos, OlderVersions::is_empty);
             }
         }
-        let is_gone = |entry: &Entry<'_>| !entry.is_live() && entry.newest().is_tombstone_before(at_rev);
+        let is_gone = |entry: &Entry<'_>| !entry.is_live() && entry.newest_revision().main < at_rev;
         if self.iter().any(|entry| is_gone(&entry)) {
             garbage.versions.extend(self.iter().filter(is_gone).map(Entry::newest));
             *self = Self::new(self.iter().filter(|entry| !is_gone(entry)));
@@ -221,7 +273,7 @@ impl StatsDelta {
             live: i64::from(after.is_live) - i64::from(before.is_live),
             bytes: after.bytes - before.bytes,
             stale: i64::from(after.is_stale) - i64::from(before.is_stale),
-            count_changed_at: if after.is_live == before.is_live { 0 } else { entry.newest().revision().main },
+            count_changed_at: if after.is_live == before.is_live { 0 } else { entry.newest_revision().main },
         }
     }
 }

@@ -15,9 +15,11 @@ mod list;
 mod node;
 mod search;
 mod separators;
+mod shared_keys;
 mod slices;
 mod sparse;
 mod stats;
+mod tombstones;
 mod versions;
 
 #[cfg(test)]
@@ -26,13 +28,14 @@ mod tests;
 use std::ops::ControlFlow;
 
 use crate::base::tunable::Tunable;
-use crate::proto::Version;
+use crate::proto::{Revision, Version};
 
 use key_count_log::KeyCountLog;
 use node::Subtree;
 use stats::{Bounds, Stats};
 
 pub use leaf::Entry;
+pub use shared_keys::SharedKeys;
 pub use versions::Garbage;
 
 /// A sentinel main revision that selects the latest state.
@@ -65,6 +68,16 @@ pub enum KeyRange<'a> {
         /// The exclusive upper bound, or `None` if unbounded.
         end: Option<&'a [u8]>,
     },
+}
+
+/// The deletion of one key; see [`KeyIndex::delete_range`].
+#[derive(Clone, Copy, Debug)]
+pub struct Deletion {
+    /// The revision of the tombstone.
+    pub revision: Revision,
+    /// True if the key must not be copied to the key count log. Counts at older revisions then scan
+    /// the changed leaves, which is also faster after a large delete.
+    pub is_bulk: bool,
 }
 
 /// An ordered map from each key to its versions.
@@ -241,22 +254,28 @@ impl KeyIndex {
         }
     }
 
-    /// Adds a tombstone, built by `make_version`, to every live key in `range`, in key order.
-    pub fn delete_range(&mut self, range: KeyRange<'_>, mut make_version: impl FnMut(Entry<'_>) -> Version) {
+    /// Deletes every live key in `range`, in key order. `on_delete` sees each entry beforehand.
+    pub fn delete_range(&mut self, range: KeyRange<'_>, mut on_delete: impl FnMut(Entry<'_>) -> Deletion) {
+        let Self { root, key_count_log } = self;
+        let mut log_deletion = |entry: Entry<'_>| {
+            let Deletion { revision, is_bulk } = on_delete(entry);
+            if is_bulk {
+                key_count_log.omit(revision.main);
+            } else {
+                key_count_log.push(&entry.key(), revision.main, false);
+            }
+            revision
+        };
         match range {
             KeyRange::One(key) => {
-                if self.get(key).is_some_and(|entry| entry.is_live()) {
-                    self.write(key, |entry| make_version(entry.expect("the key was found above")));
+                if root.get(key).is_some_and(|entry| entry.is_live()) {
+                    root.delete(key, log_deletion);
                 }
             }
             KeyRange::Span { start, end } => {
-                let Some(bounds) = KeyRange::bounds(start, end) else { return };
-                let Self { root, key_count_log } = self;
-                root.delete_range(bounds, &mut |entry| {
-                    let tombstone = make_version(entry);
-                    key_count_log.push(&entry.key(), tombstone.revision().main, false);
-                    tombstone
-                });
+                if let Some(bounds) = KeyRange::bounds(start, end) {
+                    root.delete_range(bounds, &mut log_deletion);
+                }
             }
         }
     }

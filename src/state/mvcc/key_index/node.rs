@@ -13,7 +13,7 @@ use super::separators::Separators;
 use super::sparse::mask;
 use super::stats::{Bounds, Stats, StatsDelta};
 use super::versions::Garbage;
-use crate::proto::Version;
+use crate::proto::{Revision, Version};
 
 /// A node with its statistics.
 #[derive(Clone, Debug)]
@@ -220,8 +220,21 @@ impl Subtree {
         (delta, split)
     }
 
-    /// Adds a tombstone, built by `make_version`, to every live key in `bounds`, in key order.
-    pub fn delete_range(&mut self, bounds: Bounds<'_>, make_version: &mut impl FnMut(Entry<'_>) -> Version) {
+    /// Like [`Subtree::delete_range`], for one key, which must be live.
+    pub fn delete(&mut self, key: &[u8], on_delete: impl FnOnce(Entry<'_>) -> Revision) -> StatsDelta {
+        let delta = match Arc::make_mut(&mut self.node) {
+            Node::Leaf(leaf) => {
+                let pos = leaf.keys.find(key).expect("the key is live");
+                leaf.delete(pos, on_delete(leaf.get(pos)))
+            }
+            Node::Branch(branch) => branch.children[branch.separators.child_position(key)].delete(key, on_delete),
+        };
+        self.stats.apply(delta);
+        delta
+    }
+
+    /// Deletes every live key in `bounds`, in key order, at the revision that `on_delete` returns.
+    pub fn delete_range(&mut self, bounds: Bounds<'_>, on_delete: &mut impl FnMut(Entry<'_>) -> Revision) {
         if self.count(bounds) == 0 {
             return;
         }
@@ -230,14 +243,14 @@ impl Subtree {
                 for pos in leaf.positions_in(bounds) {
                     let entry = leaf.get(pos);
                     if entry.is_live() {
-                        let tombstone = make_version(entry);
-                        self.stats.apply(leaf.supersede(pos, &tombstone));
+                        let revision = on_delete(entry);
+                        self.stats.apply(leaf.delete(pos, revision));
                     }
                 }
             }
             Node::Branch(branch) => {
                 for (pos, bounds) in branch.positions(bounds) {
-                    branch.children[pos].delete_range(bounds, make_version);
+                    branch.children[pos].delete_range(bounds, on_delete);
                 }
                 self.stats = branch.stats();
             }
@@ -347,7 +360,11 @@ impl Subtree {
             Node::Leaf(leaf) => {
                 assert!(leaf.len() <= super::leaf::LEAF_MAX.get());
                 assert!(leaf.iter().is_sorted_by(|a, b| a.key() < b.key()));
-                assert_eq!((leaf.live | leaf.older.bits()) & !mask(0..leaf.len()), 0, "bits beyond the last entry");
+                assert_eq!(
+                    (leaf.live | leaf.versions.older.bits()) & !mask(0..leaf.len()),
+                    0,
+                    "bits beyond the last entry"
+                );
                 for entry in leaf.iter() {
                     assert_eq!(leaf.keys.find(&entry.key()), Ok(entry.pos));
                     assert_ne!(entry.is_live(), entry.newest().is_tombstone);

@@ -84,9 +84,9 @@ impl Harness {
             }
             Op::Delete(start, end) => {
                 let (start, end, mut sub) = (key(start), key(end), 0..);
-                self.index.delete_range(span(&start, &end), |entry| {
+                self.index.delete_range(span(&start, &end), |_| {
                     let revision = Revision { main, sub: sub.next().expect("the range is infinite") };
-                    Version::of(revision, true, &Record::tombstone(&entry.key(), main))
+                    super::Deletion { revision, is_bulk: main % 4 == 0 }
                 });
                 state.retain(|key, _| !span(&start, &end).contains(key));
             }
@@ -172,9 +172,9 @@ fn leaves_and_branches_split_and_merge() {
     assert_eq!(index.count(span(b"", b""), keys / 2), keys as u64 / 2);
 
     let (main, mut sub) = (keys + 1, 0..);
-    index.delete_range(span(&1_i64.to_be_bytes(), &(keys - 1).to_be_bytes()), |entry| {
+    index.delete_range(span(&1_i64.to_be_bytes(), &(keys - 1).to_be_bytes()), |_| {
         let revision = Revision { main, sub: sub.next().expect("the range is infinite") };
-        Version::of(revision, true, &Record::tombstone(&entry.key(), main))
+        super::Deletion { revision, is_bulk: false }
     });
     let (mut from, mut garbage) = (None, Garbage::default());
     loop {

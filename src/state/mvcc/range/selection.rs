@@ -54,7 +54,7 @@ impl Selection {
     /// Returns the visible version of `entry`, if it passes the filters.
     #[inline]
     pub(super) fn version(&self, entry: Entry<'_>) -> Option<Version> {
-        entry.version_before(self.before)?.live().filter(|version| matches_filters(&self.request, version))
+        entry.live_before(self.before).filter(|version| matches_filters(&self.request, version))
     }
 
     /// Visits the selected keys in ascending order, while `visit` returns true and the budget lasts.

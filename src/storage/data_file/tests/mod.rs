@@ -3,28 +3,11 @@
 mod repair;
 
 use super::*;
-use crate::proto::{Put, Record, RecordSource, Revision, Version};
+use crate::proto::{Put, Record, RecordRef, RecordSource, Revision, Version};
 use crate::storage::encryption;
 use crate::storage::fs::{self, Faults};
 
 type Records = Vec<(Version, Record)>;
-
-/// Returns a reference to `record` that only a blocking read can load.
-pub fn uncached(record: &Record, is_readable: bool) -> Record {
-    struct Source(Option<Record>, std::thread::ThreadId);
-    impl RecordSource for Source {
-        fn try_read(&self, _: &Version) -> Option<Record> {
-            None
-        }
-
-        fn read(&self, _: &Version) -> io::Result<Record> {
-            assert_ne!(std::thread::current().id(), self.1, "the caller's thread must not block");
-            self.0.clone().ok_or_else(|| invalid("planted"))
-        }
-    }
-    let source = Source(is_readable.then(|| record.clone()), std::thread::current().id());
-    Record::stored(Arc::new(source), Version::of(Revision { main: record.mod_revision(), sub: 0 }, false, record))
-}
 
 /// Returns options with a key that depends on `letter`.
 pub fn encrypted(letter: &str) -> Options {
@@ -215,7 +198,7 @@ fn file_is_deleted_only_if_unused_and_uncommitted() {
         dir.remove_unused();
         dir.list().unwrap().len()
     };
-    let reference = Record::stored(write(&dir, &records).remove(0), records[0].0);
+    let reference = RecordRef::Stored(write(&dir, &records).remove(0), records[0].0);
     assert_eq!((count(), &reference.load().unwrap()), (1, &records[0].1));
     drop(reference);
     assert_eq!(count(), 0);

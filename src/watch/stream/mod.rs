@@ -7,6 +7,8 @@
 //! Polling alternates between client requests, synced watchers and unsynced watchers. Progress
 //! notifications are sent when the synced watchers have no pending events.
 
+mod outgoing;
+
 use std::collections::VecDeque;
 use std::fmt;
 use std::pin::Pin;
@@ -20,8 +22,10 @@ use futures_util::Stream;
 use tokio::time::Sleep;
 use tonic::Status;
 
+use self::outgoing::Outgoing;
 use super::group::Inbox;
 use super::hub::{AccessPolicy, Hub};
+use super::part::{Assembler, Part};
 use super::range_index::KeyRange;
 use super::synced::{self, SyncedDispatcher};
 use super::unsynced::{self, UnsyncedQueue};
@@ -29,8 +33,6 @@ use super::watch_set::WatchSet;
 use super::watcher::{Progress, Watcher};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
-use crate::proto::mvccpb::Event;
-use crate::proto::{Loader, Record};
 
 /// Watch ID in the response to a rejected create request or to a progress request.
 const INVALID_WATCH_ID: i64 = -1;
@@ -52,8 +54,6 @@ const WORK_PER_STEP: usize = 10;
 /// Maximum number of pending progress requests that each get their own response. Further requests
 /// share the last response.
 const PROGRESS_REQUESTS_MAX: u32 = 1024;
-/// The most bytes of previous records that the stream loads for one response.
-const LOADED_BYTES_MAX: usize = 1 << 20;
 
 /// A watch response stream, created by [`Hub::stream`] and passed to tonic by `api::grpc`. Dropping
 /// the stream cancels its watches.
@@ -61,14 +61,16 @@ const LOADED_BYTES_MAX: usize = 1 << 20;
 /// The stream stays open after the client half-closes. It yields at most one error, as its last
 /// item.
 ///
-/// One delete can cover more values than fit in memory. The previous records of such a response
-/// remain [stored](Record::stored), and the consumer loads them as it sends them.
+/// One revision can have more events than fit in memory. A transport therefore calls
+/// [`WatchStream::poll_part`]. As a [`Stream`], it yields whole responses, so a consumer that watches
+/// many keys must enable `fragment`.
 pub struct WatchStream<S> {
     /// Client requests. `None` after the client has half-closed.
     inbound: Option<S>,
     /// Waker for `inbound`. Signals the inbox when a request arrives.
     request_waker: Waker,
     state: StreamState,
+    assembler: Assembler,
 }
 
 /// Authorization state of a stream's client.
@@ -93,6 +95,8 @@ struct StreamState {
     /// Responses that are built but not yet polled: responses to requests, or the fragments of one
     /// batch.
     ready: ResponseQueue,
+    /// The events that follow `ready`.
+    outgoing: Option<Outgoing>,
     /// Highest header revision so far. Progress is never reported below this revision.
     header_revision_max: i64,
     pending_progress: Option<PendingProgress>,
@@ -115,7 +119,6 @@ struct ResponseQueue {
     first: Option<pb::WatchResponse>,
     /// Deallocated whenever the stream parks.
     overflow: VecDeque<pb::WatchResponse>,
-    loader: Loader,
 }
 
 impl ResponseQueue {
@@ -128,16 +131,6 @@ impl ResponseQueue {
             0 => self.first = Some(response),
             _ => self.overflow.push_back(response),
         }
-    }
-
-    /// Loads the previous records of the next response from the data files, unless they are too many.
-    fn poll_load(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
-        let Some(next) = self.first.as_mut().or(self.overflow.front_mut()) else { return Poll::Ready(Ok(())) };
-        let stored = next.events.iter().filter_map(|event| event.prev_kv.as_ref()).filter(|record| record.is_stored());
-        if stored.map(Record::size).sum::<usize>() > LOADED_BYTES_MAX {
-            return Poll::Ready(Ok(()));
-        }
-        self.loader.poll_load(cx, next.events.iter_mut().filter_map(|event| event.prev_kv.as_mut()))
     }
 
     fn pop_front(&mut self) -> Option<pb::WatchResponse> {
@@ -171,6 +164,7 @@ impl<S> WatchStream<S> {
             unsynced: UnsyncedQueue::default(),
             unsynced_next: false,
             ready: ResponseQueue::default(),
+            outgoing: None,
             header_revision_max: 0,
             pending_progress: None,
             wake_revision: None,
@@ -181,7 +175,12 @@ impl<S> WatchStream<S> {
             events_sent: 0,
             permissions: None,
         };
-        Self { inbound: Some(inbound), request_waker: state.inbox.clone().into(), state }
+        Self {
+            inbound: Some(inbound),
+            request_waker: state.inbox.clone().into(),
+            state,
+            assembler: Assembler::default(),
+        }
     }
 
     /// Restricts the stream to the key ranges that the [`AccessPolicy`] permits.
@@ -207,7 +206,7 @@ impl<S> WatchStream<S> {
     /// Returns true while the stream waits for history from the data files.
     #[cfg(test)]
     pub(super) fn is_reading(&self) -> bool {
-        self.state.unsynced.is_reading()
+        self.state.unsynced.is_reading() || self.state.outgoing.is_some()
     }
 
     /// Returns the capacity of the response queue.
@@ -229,18 +228,49 @@ where
 {
     type Item = Result<pb::WatchResponse, Status>;
 
-    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let Self { inbound, request_waker, state } = self.get_mut();
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        // Decoded events are several times larger, so their fragments are as small as possible.
+        while let Some(part) = ready!(self.poll_fragmented(cx, 0)?) {
+            if let Some(response) = self.assembler.push(part) {
+                return Poll::Ready(Some(Ok(response)));
+            }
+        }
+        Poll::Ready(None)
+    }
+}
+
+impl<S> WatchStream<S>
+where
+    S: Stream<Item = Result<pb::WatchRequest, Status>> + Unpin,
+{
+    /// Polls for the next response or, if it is large, for its next part.
+    pub fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Part, Status>>> {
+        self.poll_fragmented(cx, self.state.hub.options.fragment_bytes)
+    }
+
+    /// Like [`WatchStream::poll_part`], with the size of a large revision's fragments.
+    fn poll_fragmented(&mut self, cx: &mut Context<'_>, fragment_bytes: usize) -> Poll<Option<Result<Part, Status>>> {
+        let Self { inbound, request_waker, state, .. } = self;
         if state.finished {
             return Poll::Ready(None);
         }
         let mut work = 0;
         loop {
-            if let Err(status) = ready!(state.ready.poll_load(cx)) {
-                return state.finish(status);
-            }
             if let Some(response) = state.ready.pop_front() {
-                return Poll::Ready(Some(Ok(response)));
+                return Poll::Ready(Some(Ok(Part::Response(response))));
+            }
+            if state.outgoing.is_some() {
+                match ready!(state.poll_outgoing(cx, fragment_bytes)) {
+                    Ok(Some(part)) => return Poll::Ready(Some(Ok(part))),
+                    Ok(None) => {}
+                    Err(status) => return state.finish(status),
+                }
+                // Requests were not read meanwhile, and a series of such events must not starve them.
+                if let Err(status) = state.read_requests(inbound, request_waker, &mut work) {
+                    return state.finish(status);
+                }
+                state.poll_ticker(cx);
+                continue;
             }
             if let Err(status) = ready!(state.unsynced.poll_read(cx)) {
                 return state.finish(status);
@@ -254,29 +284,18 @@ where
                 Err(status) => return state.finish(status),
             };
             work += cost;
+            if state.outgoing.is_some() {
+                continue;
+            }
             let mut idle = cost == 0;
             state.steps += 1;
             if !idle && state.steps < STEPS_BETWEEN_REQUESTS {
                 continue;
             }
             state.steps = 0;
-            while state.ready.len() < QUEUED_RESPONSES_MAX && work < WORK_PER_POLL && state.inbox.take_request_signal()
-            {
-                let Some(requests) = inbound else { break };
-                match Pin::new(requests).poll_next(&mut Context::from_waker(request_waker)) {
-                    Poll::Ready(Some(Ok(request))) => state.handle(request),
-                    Poll::Ready(Some(Err(status))) => return state.finish(status),
-                    Poll::Ready(None) => *inbound = None,
-                    Poll::Pending => {
-                        // The request stream may have woken itself in order to yield. Charge the
-                        // budget so that this loop cannot spin forever.
-                        work += WORK_PER_STEP;
-                        break;
-                    }
-                }
-                state.inbox.signal_request();
-                idle = false;
-                work += WORK_PER_STEP;
+            match state.read_requests(inbound, request_waker, &mut work) {
+                Ok(has_read) => idle &= !has_read,
+                Err(status) => return state.finish(status),
             }
             let ticked = state.poll_ticker(cx);
             if idle && !ticked && state.try_park(cx) {
@@ -290,6 +309,28 @@ impl StreamState {
     fn finish<T>(&mut self, status: Status) -> Poll<Option<Result<T, Status>>> {
         self.finished = true;
         Poll::Ready(Some(Err(status)))
+    }
+
+    /// Handles the requests that have arrived, and adds their cost to `work`. Returns true if there
+    /// were any.
+    fn read_requests<S>(&mut self, inbound: &mut Option<S>, waker: &Waker, work: &mut usize) -> Result<bool, Status>
+    where
+        S: Stream<Item = Result<pb::WatchRequest, Status>> + Unpin,
+    {
+        let mut has_read = false;
+        while self.ready.len() < QUEUED_RESPONSES_MAX && *work < WORK_PER_POLL && self.inbox.take_request_signal() {
+            let Some(requests) = inbound else { break };
+            // A pending request stream may have woken itself in order to yield, so it is charged too.
+            *work += WORK_PER_STEP;
+            match Pin::new(requests).poll_next(&mut Context::from_waker(waker)) {
+                Poll::Ready(Some(request)) => self.handle(request?),
+                Poll::Ready(None) => *inbound = None,
+                Poll::Pending => break,
+            }
+            self.inbox.signal_request();
+            has_read = true;
+        }
+        Ok(has_read)
     }
 
     /// Performs one delivery step. Returns the cost, or 0 if there is nothing to deliver.
@@ -317,8 +358,8 @@ impl StreamState {
                 Ok(self.step_unsynced())
             }
             synced::Step::Advanced => Ok(WORK_PER_STEP),
-            synced::Step::Events { position, events, revision } => {
-                self.send(position, events, revision);
+            synced::Step::Events { position, payload, revision } => {
+                self.send(position, payload, revision);
                 Ok(WORK_PER_STEP)
             }
         }
@@ -328,8 +369,8 @@ impl StreamState {
         match self.unsynced.step(&self.hub, &mut self.set, &mut self.synced.pending) {
             unsynced::Step::Idle => 0,
             unsynced::Step::Advanced(changes) => WORK_PER_STEP + changes,
-            unsynced::Step::Events { position, events, revision, changes } => {
-                self.send(position, events, revision);
+            unsynced::Step::Events { position, payload, revision, changes } => {
+                self.send(position, payload, revision);
                 WORK_PER_STEP + changes
             }
             unsynced::Step::Compacted { id, compacted } => {
@@ -338,26 +379,6 @@ impl StreamState {
                 WORK_PER_STEP
             }
         }
-    }
-
-    fn send(&mut self, (mut subscription_id, mut index): (usize, usize), events: Vec<Event>, revision: i64) {
-        // The client must not see events that were written after its permission was revoked.
-        if self.permissions_changed() {
-            let id = self.set.subscriptions[subscription_id].watchers[index].id;
-            self.recheck_permissions();
-            let Some(position) = self.set.position(id) else { return };
-            (subscription_id, index) = position;
-        }
-        let header = self.header(revision);
-        self.events_sent += events.len();
-        let watcher = &mut self.set.subscriptions[subscription_id].watchers[index];
-        if watcher.progress == Progress::Due {
-            watcher.progress = Progress::Skipped;
-        }
-        let ready = &mut self.ready;
-        let last =
-            watcher.respond(header, events, self.hub.options.fragment_bytes, |response| ready.push_back(response));
-        ready.push_back(last);
     }
 
     /// Builds a response header for `revision`, raised if necessary so that header revisions never
