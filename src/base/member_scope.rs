@@ -62,6 +62,7 @@ pub(super) struct Memory {
     pub hot_bytes: AtomicU64,
     pub is_tight: AtomicBool,
     pub reader_bytes: AtomicU64,
+    pub shortage: Notify,
 }
 
 impl State {
@@ -71,6 +72,7 @@ impl State {
             hot_bytes: AtomicU64::new(u64::MAX),
             is_tight: AtomicBool::new(false),
             reader_bytes: AtomicU64::new(0),
+            shortage: Notify::const_new(),
         };
         let read_queues = [ReadQueue::new(), ReadQueue::new()];
         Self { is_embedded, host, memory, read_queues, failure: OnceLock::new(), failed: Notify::const_new() }

@@ -123,6 +123,16 @@ pub fn set_tight(is_tight: bool) {
     member_scope::with(|scope| scope.memory().is_tight.store(is_tight, Ordering::Relaxed));
 }
 
+/// Ends the waits of [`shortage`]. The memory guard calls this just before it would reject writes.
+pub fn announce_shortage() {
+    member_scope::with(|scope| scope.memory().shortage.notify_waiters());
+}
+
+/// Waits until the current member needs the memory that long reads hold.
+pub async fn shortage() {
+    MemberScope::current().memory().shortage.notified().await;
+}
+
 /// Returns the size that no cache may exceed at present, whatever its own budget.
 #[inline]
 pub fn cache_bytes_max() -> usize {

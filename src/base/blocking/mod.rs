@@ -208,7 +208,15 @@ impl Pool {
     /// # Panics
     /// Panics if `work` panics.
     pub async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, PoolError> {
-        self.run_after(std::future::ready(()), work).await
+        let permits = self.acquire().await?;
+        // Hold the permits until the caller has the result, so that the next job sees what the
+        // caller did with it.
+        let job = spawn(move || (work(), permits));
+        match job.await {
+            Ok((result, _)) => Ok(result),
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            Err(_) => Err(PoolError::ShuttingDown),
+        }
     }
 
     /// Like [`Pool::run`], but driven by its own task. The thread is released even if the caller
@@ -226,31 +234,6 @@ impl Pool {
         let pool = self.clone();
         match task::spawn(async move { pool.run(work).await }).abort_on_drop().await {
             Ok(result) => result,
-            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            Err(_) => Err(PoolError::ShuttingDown),
-        }
-    }
-
-    /// Like [`Pool::run`], but awaits `precondition` after acquiring a thread, which also delays
-    /// the jobs queued for that thread.
-    ///
-    /// # Errors
-    /// See [`Pool::run`].
-    ///
-    /// # Panics
-    /// Panics if `work` panics.
-    pub async fn run_after<T: Send + 'static>(
-        &self,
-        precondition: impl Future<Output = ()>,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, PoolError> {
-        let permits = self.acquire().await?;
-        precondition.await;
-        // Hold the permits until the caller has the result, so that the next job sees what the
-        // caller did with it.
-        let job = spawn(move || (work(), permits));
-        match job.await {
-            Ok((result, _)) => Ok(result),
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
             Err(_) => Err(PoolError::ShuttingDown),
         }

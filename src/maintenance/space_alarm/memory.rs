@@ -156,6 +156,9 @@ impl MemoryGuard {
         if !views.is_empty() {
             blocking::drop_later(views);
         }
+        if self.low_polls == RECLAIM_POLLS {
+            memory_budget::announce_shortage();
+        }
         // This thread allocates the index and the history, so only it can release what others free.
         if is_trim_due || self.is_reclaiming() || node.store().is_unloaded() {
             blocking::trim_allocator();

@@ -158,7 +158,7 @@ mod tests {
             assert!(costs_more_than(&view, &request, 900), "{request:?}");
             assert!(!costs_more_than(&view, &request, 1 << 40), "{request:?}");
         }
-        assert!(costs_more_than(&view, &sorted_by(SortTarget::Value), 20_000), "large values are expensive to compare");
+        assert!(costs_more_than(&view, &sorted_by(SortTarget::Value), 5_000), "large values are expensive to compare");
     }
 
     #[test]

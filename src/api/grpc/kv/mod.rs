@@ -25,8 +25,6 @@ use crate::state::{ApplyResult, Command, Response as StateResponse, Store, View}
 mod list;
 mod reads;
 mod reply;
-#[cfg(test)]
-mod reply_tests;
 mod stream;
 
 use reads::{ReadContext, inline_budget};

@@ -79,7 +79,12 @@ impl ReadContext {
             // If the caller still waits, a record was unreadable. The client retries on another member.
             if budget.is_exhausted() { Err(raft::Error::Stopped.into()) } else { result }
         };
-        pool.run_in_task(job).await?
+        tokio::select! {
+            biased;
+            // A sort can take minutes, during which its view pins every index node that writes replace.
+            () = memory_budget::shortage(), if is_sorted => Err(raft::Error::TooManyRequests.into()),
+            result = pool.run_in_task(job) => result?,
+        }
     }
 
     /// Waits while a snapshot replaces the key index. A response can continue from the new one.

@@ -83,7 +83,7 @@ impl ResponseBudget {
     }
 
     /// Returns true if a frame of `bytes` is affordable, although it exceeds [`Self::frame_bytes`]. Such
-    /// frames get half of the budget, so that a few of them cannot shrink everybody else's.
+    /// frames get half of the budget, so that a few of them cannot shrink those of other clients.
     pub fn has_room_for(&self, bytes: usize) -> bool {
         self.bytes().saturating_add(bytes) <= self.0.bytes_max / 2
     }

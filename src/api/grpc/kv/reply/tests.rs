@@ -10,10 +10,11 @@ use prost::Message;
 use tonic::Code;
 use tonic::body::Body;
 
-use super::*;
+use super::{ReadContext, Reply, pb};
+use crate::api::grpc::limits::response_budget::ResponseBudget;
 use crate::api::middleware::response_body::{IntoBody, PREFIX_BYTES};
 use crate::persist::flush::flush;
-use crate::state::{Eviction, ReadBudget, ResponseMode};
+use crate::state::{Command, Eviction, ReadBudget, Response as StateResponse, ResponseMode, Store};
 use crate::storage::data_file::DataFiles;
 
 fn put(key: usize, value: Vec<u8>) -> pb::PutRequest {
@@ -151,4 +152,18 @@ async fn values_that_begin_alike_are_sorted_stably() {
         pb::RangeRequest { sort_target: SortTarget::Value.into(), sort_order: SortOrder::Descend.into(), ..all() };
     let body = list(&ReadContext::new(Arc::new(store), ResponseBudget::new(0)), &request);
     assert!(message(&[], body).await == expected.encode_to_vec());
+}
+
+#[tokio::test]
+async fn memory_shortage_ends_a_running_sort() {
+    crate::base::member_scope::standalone(async {
+        let context = ReadContext::new(store(&[]), ResponseBudget::new(0));
+        let endless = context.offload(true, |budget| {
+            crate::base::memory_budget::announce_shortage();
+            while budget.charge(1) {}
+            Ok(())
+        });
+        assert_eq!(endless.await, Err(crate::raft::Error::TooManyRequests.into()));
+    })
+    .await;
 }

@@ -290,3 +290,6 @@ impl Frames {
         Ok(frame.freeze())
     }
 }
+
+#[cfg(test)]
+mod tests;
