@@ -25,6 +25,7 @@ use crate::maintenance::prefix_stats::prefix_usage;
 use crate::metrics::{Metrics, SAMPLE_INTERVAL};
 use crate::proto::etcdserverpb as pb;
 use crate::raft::Node;
+use crate::raft::guards::hang_monitor::Hang;
 use crate::raft::metrics::Meter;
 use crate::state::HashKv;
 use crate::tls::Encrypted;
@@ -216,6 +217,9 @@ impl Probe for NodeProbe {
         if self.is_check_pending.load(Ordering::Acquire) {
             let reason = "etcdserver: initial corruption check is in progress".to_owned();
             return Box::pin(std::future::ready(Err(reason)));
+        }
+        if let Some(hang @ Hang::Unwritable) = self.node.hang() {
+            return Box::pin(std::future::ready(Err(hang.to_string())));
         }
         Box::pin(async {
             self.node.wait_for_index().await.map_err(|error| error.to_string())?;

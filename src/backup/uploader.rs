@@ -20,6 +20,7 @@ use super::{BackupStatus, EncryptedStore, timestamp};
 use crate::base::blocking;
 use crate::base::task::Task;
 use crate::config::Backup;
+use crate::persist::wal_readers::WalReader;
 use crate::raft::Node;
 
 /// Interval between time marks, which is the resolution of a restore by time.
@@ -36,6 +37,8 @@ const CHECK_PAUSE_PER_OBJECT: Duration = Duration::from_millis(5);
 const DELAY_MAX: Duration = Duration::from_secs(30);
 /// A check may have to read the base backup, and is allowed the time for that at this rate.
 const READ_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
+/// Entries are uploaded ahead of the log interval once they take 1/N of the WAL that the disk affords.
+const EARLY_UPLOAD_DIVISOR: u64 = 4;
 
 /// Exponential backoff for a failing upload.
 #[derive(Default)]
@@ -66,6 +69,7 @@ pub async fn run(
         if is_leader {
             uploader.tick().await;
         }
+        uploader.report_position();
     }
 }
 
@@ -161,13 +165,30 @@ impl Uploader {
                 Err(error) => self.on_segment_failure(&error),
             }
         }
-        if now >= self.next_upload_at.max(self.segment_backoff.not_before) {
+        if now >= self.segment_backoff.not_before && (now >= self.next_upload_at || self.is_wal_short_of_space()) {
             self.upload_segments().await;
         }
         self.follow_key_rotation();
         self.drive_check().await;
         self.drive_base_backup().await;
         self.publish_status();
+    }
+
+    fn is_wal_short_of_space(&self) -> bool {
+        let storage = self.context.node.storage();
+        self.progress.as_ref().is_some_and(|progress| {
+            let pending_bytes = storage.wal.bytes_after(progress.next_index.saturating_sub(1));
+            pending_bytes > storage.affordable_wal_bytes() / EARLY_UPLOAD_DIVISOR
+        })
+    }
+
+    /// Protects the entries that await their upload from a purge, unless uploads are failing.
+    fn report_position(&self) {
+        let readers = &self.context.node.storage().wal_readers;
+        match self.progress.as_ref().filter(|_| self.segment_backoff.failures == 0) {
+            Some(progress) => readers.report(WalReader::Backup, progress.next_index.saturating_sub(1), self.now()),
+            None => readers.remove(WalReader::Backup),
+        }
     }
 
     /// Returns the time marks of the entries that await their upload, oldest first.

@@ -298,6 +298,7 @@ impl Server {
             first_start::save(&config)?;
         }
         cluster_guards::reject_other_history(&config, &RealDisk, &dial).await?;
+        Box::pin(resync::superseded::replace_if_marked(&config, &dial, &transports)).await;
         let storage = match (open().await.map_err(io::Error::other)?, &config.data_dir) {
             (Err(bootstrap::Error::StateLost { index, reason }), Some(dir)) => {
                 if let Err(error) = resync::resync_state(&config, dir, index, reason, &dial, &transports).await {
@@ -414,6 +415,11 @@ impl Server {
             server.conn_limits.clients.clone(),
         );
         if let Err(error) = server.start_serving(&transports, &metrics, &own_identity, is_new).await {
+            if server.node.storage().snapshots.is_superseded() {
+                tracing::warn!(%error, "restarting this member");
+                server.stop_within(Duration::ZERO).await;
+                return Ok(Attempt::Again);
+            }
             if may_resync && config.resync_from_peers && config.data_dir.is_some() && server.node.is_rolled_back() {
                 tracing::error!(%error, "repairing this member, because --resync-from-peers is set");
                 server.stop_within(Duration::ZERO).await;

@@ -14,6 +14,7 @@ use crate::lease::Lessor;
 use crate::maintenance::certificate_expiry::ExpiryMonitor;
 use crate::maintenance::compactor::Compactor;
 use crate::maintenance::corrupt;
+use crate::maintenance::disk_monitor::DiskMonitor;
 use crate::maintenance::disk_usage::DiskUsage;
 use crate::maintenance::space_alarm::memory::MemoryGuard;
 use crate::maintenance::space_alarm::{self, AlarmMarker};
@@ -64,6 +65,7 @@ impl Tasks {
             let write_gate = storage.snapshots.write_gate().clone();
             let marker = AlarmMarker::new(Arc::new(RealDisk), dir.join("member/nospace"), write_gate);
             let memory = MemoryGuard::new(config.memory_limit_bytes, dir.clone(), config.wal_dir.clone());
+            running.spawn_on(DiskMonitor::new(node.clone()).run(), raft);
             running.spawn_on(space_alarm::run(node.clone(), marker, memory), raft);
         }
         if !config.corrupt_check_time.is_zero() {

@@ -5,6 +5,7 @@ pub mod certificate_expiry;
 mod compaction_hasher;
 pub mod compactor;
 pub mod corrupt;
+pub mod disk_monitor;
 pub mod disk_usage;
 
 mod key_rotation;

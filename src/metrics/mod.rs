@@ -556,7 +556,7 @@ impl Disk {
                 "Always 0: a snapshot is encoded while it is written.",
             ),
             snapshot_failures: registrar
-                .counter("kelson_snapshot_failures_total", "Failed attempts to write a local snapshot."),
+                .counter("kelson_snapshot_failures_total", "Failed attempts to write a data file or the manifest."),
             scrubbed_bytes: registrar
                 .counter("kelson_scrubbed_bytes_total", "Bytes of WAL and data files verified by the scrubber."),
             scrub_corruptions: registrar.counter("kelson_scrub_damage_total", "Corruptions found by the scrubber."),

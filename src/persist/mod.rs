@@ -20,6 +20,7 @@ mod storage;
 pub(crate) mod tests;
 pub mod upgrade;
 pub mod wal_entry;
+pub mod wal_readers;
 pub mod write_failures;
 pub mod write_stall;
 

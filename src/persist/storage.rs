@@ -10,9 +10,13 @@ use tokio::sync::Notify;
 use super::flusher::Flusher;
 use super::live_state::LiveState;
 use super::snapshot::{ClientSnapshot, Snapshots, StateView};
+use super::wal_readers::WalReaders;
 use crate::storage::disk_space::DiskSpace;
 use crate::storage::encryption::Cipher;
 use crate::storage::wal::Wal;
+
+/// The WAL may take 1/N of the headroom that the disk would have without it.
+const WAL_HEADROOM_DIVISOR: u64 = 3;
 
 /// A member's state and its durable copies.
 pub struct Storage {
@@ -31,6 +35,8 @@ pub struct Storage {
     /// Last index in the newest corrupt WAL segment, or 0 if there is none. The scrubber sets it,
     /// and the retention task purges up to it.
     pub corrupt_wal_index: AtomicU64,
+    /// The positions of the readers that Raft does not know of.
+    pub wal_readers: WalReaders,
 }
 
 impl Storage {
@@ -41,6 +47,14 @@ impl Storage {
     /// Fails on I/O errors.
     pub fn snapshot_file(&self) -> io::Result<ClientSnapshot> {
         self.snapshots.prepare_for_client(StateView::capture(&self.state), &self.disk_space)
+    }
+
+    /// Returns the size of the WAL entries that the disk can afford to retain.
+    pub fn affordable_wal_bytes(&self) -> u64 {
+        match self.disk_space.wal_headroom_bytes() {
+            0 => 0,
+            bytes => bytes.saturating_add(self.wal.bytes_after(0)) / WAL_HEADROOM_DIVISOR,
+        }
     }
 
     /// Returns the current disk problems that do not stop this member from serving.

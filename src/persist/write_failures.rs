@@ -2,6 +2,7 @@
 //! each attempt, and the hang monitor (`raft::guards::hang_monitor`) acts on a fault that lasts.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -9,6 +10,8 @@ use parking_lot::Mutex;
 
 /// The failure of an operation that this member does not retry by itself counts for this long.
 const EXPIRY: Duration = Duration::from_secs(10);
+/// A member stops after its writes have failed for this long.
+const FAULT_DURATION_MAX: Duration = Duration::from_secs(20);
 /// The interval at which a repeated failure is logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -51,6 +54,13 @@ pub struct Fault {
     pub duration: Duration,
 }
 
+impl Fault {
+    /// Returns true if the member must stop.
+    pub fn is_lasting(&self) -> bool {
+        self.duration >= FAULT_DURATION_MAX
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Cause {
     NoSpace,
@@ -69,12 +79,15 @@ struct Failure {
 
 /// The operations whose last attempt failed.
 #[derive(Default)]
-pub struct WriteFailures(Mutex<BTreeMap<Operation, Failure>>);
+pub struct WriteFailures {
+    failures: Mutex<BTreeMap<Operation, Failure>>,
+    is_flush_stuck: AtomicBool,
+}
 
 impl WriteFailures {
     /// Records and logs the outcome of an attempt.
     pub fn record(&self, operation: Operation, error: Option<&io::Error>, now: Duration) {
-        let mut failures = self.0.lock();
+        let mut failures = self.failures.lock();
         let Some(error) = error else {
             if failures.remove(&operation).is_some() {
                 tracing::info!("this member can {operation} again");
@@ -101,30 +114,46 @@ impl WriteFailures {
 
     /// Forgets the failures that no attempt has confirmed for a while, and that none may ever clear.
     pub fn expire(&self, now: Duration) {
-        self.0.lock().retain(|operation, failure| {
+        self.failures.lock().retain(|operation, failure| {
             !matches!(operation, Operation::Receive | Operation::Watermark) || now < failure.last_at + EXPIRY
         });
     }
 
     /// Describes the most important failure.
     pub fn message(&self) -> Option<String> {
-        self.0.lock().values().next().map(|failure| failure.message.clone())
+        self.failures.lock().values().next().map(|failure| failure.message.clone())
     }
 
     /// Returns true if the last flush failed on a full disk.
     pub fn flush_lacks_space(&self) -> bool {
-        self.0.lock().get(&Operation::Flush).is_some_and(|failure| failure.cause == Cause::NoSpace)
+        self.failures.lock().get(&Operation::Flush).is_some_and(|failure| failure.cause == Cause::NoSpace)
+    }
+
+    /// Records whether a disk operation of the flusher has been pending for unusually long.
+    pub fn set_flush_stuck(&self, is_stuck: bool) {
+        self.is_flush_stuck.store(is_stuck, Ordering::Relaxed);
+    }
+
+    /// Returns true if writes fail or hang right now, for another reason than a full disk.
+    pub fn is_blocked(&self) -> bool {
+        self.is_flush_stuck.load(Ordering::Relaxed) || self.fault().is_some()
     }
 
     /// Returns the fault that has lasted longest.
     pub fn fault(&self) -> Option<Fault> {
-        let failures = self.0.lock();
+        let failures = self.failures.lock();
         let faults = failures.values().filter(|failure| failure.cause == Cause::Fault).map(|failure| Fault {
             message: failure.message.clone(),
             duration: failure.last_at.saturating_sub(failure.first_at),
         });
         faults.max_by_key(|fault| fault.duration)
     }
+}
+
+/// Returns true if a system call has caused `error`.
+pub fn is_os_error(error: &io::Error) -> bool {
+    let mut causes = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
+    causes.any(|cause| cause.downcast_ref::<io::Error>().is_some_and(|cause| cause.raw_os_error().is_some()))
 }
 
 #[cfg(test)]

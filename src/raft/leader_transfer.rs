@@ -136,7 +136,7 @@ impl Node {
     }
 
     /// Returns true if member `id` is connected, has responded recently and has a working disk.
-    pub(super) fn is_active(&self, id: u64) -> bool {
+    pub(crate) fn is_active(&self, id: u64) -> bool {
         !self.is_disk_hung(id)
             && self
                 .time_since_response(id)

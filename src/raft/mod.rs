@@ -48,6 +48,7 @@ use crate::persist::applied_state::AppliedState;
 use crate::persist::flusher::Flusher;
 use crate::persist::raft_types::{self, TypeConfig};
 use crate::persist::snapshot::Snapshots;
+use crate::persist::wal_readers::WalReaders;
 use crate::persist::{Storage, write_stall};
 use crate::proto::etcdserverpb as pb;
 use crate::state::auth::Caller;
@@ -357,6 +358,7 @@ impl Node {
             disk_space: parts.disk_space,
             snapshot_requested: tokio::sync::Notify::new(),
             corrupt_wal_index: AtomicU64::new(0),
+            wal_readers: WalReaders::default(),
         });
         let node = Arc::new(Self {
             storage,

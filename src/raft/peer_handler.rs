@@ -21,6 +21,7 @@ use crate::base::task;
 use crate::persist::raft_types::{LogId, Proposal, TypeConfig, Vote};
 use crate::persist::snapshot::Snapshot;
 use crate::persist::snapshot::{snapshot_of, transfer};
+use crate::persist::write_failures::{Operation, is_os_error};
 use crate::proto::peer;
 use crate::state::command::ENTRY_FORMAT;
 
@@ -86,7 +87,14 @@ impl Node {
             }
             std::future::ready(request.is_ok())
         });
-        let requests = Box::pin(requests.filter_map(|request| std::future::ready(request.ok())));
+        let disk_space = self.storage.disk_space.clone();
+        let requests = Box::pin(requests.filter_map(move |request| {
+            let disk_space = disk_space.clone();
+            async move {
+                disk_space.await_reclaim().await;
+                request.ok()
+            }
+        }));
         self.stream_append(requests)
     }
 
@@ -228,10 +236,16 @@ impl Node {
         let shortage = disk.spawn(move || snapshots.lacks_space_for(header.bytes)).await;
         if let Some(free_bytes) = shortage.map_err(io::Error::other).flatten().map_err(to_fatal)? {
             tracing::warn!(bytes = header.bytes, free_bytes, "rejecting a peer's snapshot: not enough disk space");
+            self.make_space_for_snapshot(from, &header).await.map_err(to_fatal)?;
             return Err(Rejection::NoSpace { bytes: header.bytes, free_bytes }.into());
         }
         let mut file = DeferredDrop::new(self.storage.snapshots.receive());
+        let failures = self.storage.flusher.failures();
         let reject = |error: io::Error| {
+            // Any other error may come from the sender's bytes.
+            if is_os_error(&error) {
+                failures.record(Operation::Receive, Some(&error), self.meter().clock.now());
+            }
             tracing::warn!(from = format!("{from:x}"), bytes = header.bytes, %error, "rejecting a peer's snapshot");
             to_fatal(error)
         };
@@ -252,6 +266,7 @@ impl Node {
         let file = file.into_inner();
         let received = read_on_own_thread(move || disk.track(|| file.finish()).map(snapshot_of));
         let snapshot = received.await.map_err(reject)?;
+        failures.record(Operation::Receive, None, self.meter().clock.now());
         tracing::info!(
             "local-member-id" = format!("{:x}", self.identity.member_id),
             "remote-snapshot-sender-id" = format!("{from:x}"),
@@ -365,6 +380,7 @@ impl Node {
             .ok_or_else(|| Malformed("a proposal without its header".to_owned()))?;
         let (_, _, batch) = proposal.parts();
         crate::state::Command::decode_batch(batch).map_err(|error| Malformed(error.to_string()))?;
+        self.storage.disk_space.await_reclaim().await;
         let accepted = self.accept_forwarded(proposal).await?;
         Ok(peer::ProposeResponse {
             accepted,

@@ -18,6 +18,7 @@ use crate::persist::applied_state::LoadedState;
 use crate::persist::flusher::Flusher;
 use crate::persist::raft_types::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::persist::snapshot::{Snapshot, SnapshotData, Snapshots};
+use crate::persist::write_failures::Fault;
 use crate::persist::write_stall;
 use crate::state::Command;
 use crate::storage::fs;
@@ -168,6 +169,26 @@ impl StateMachine {
         self.applier.progress.notify_waiters();
         Ok(())
     }
+
+    /// Waits while the history is at its limit and the disk is broken or hung. Fails on a lasting fault,
+    /// because no hang monitor runs during the replay at a start.
+    async fn await_writable_disk(&self) -> io::Result<()> {
+        let Some(history_limit) = self.history_bytes else { return Ok(()) };
+        let failures = self.flusher.failures();
+        while failures.is_blocked() && !self.snapshots.has_stopped() {
+            let heap_bytes = self.applier.state.store.unflushed_bytes();
+            let spare_bytes = self.applier.spare_bytes.load(Ordering::Relaxed);
+            if heap_bytes < write_stall::write_stall_bytes(history_limit, heap_bytes, spare_bytes) {
+                break;
+            }
+            if let Some(fault) = failures.fault().filter(Fault::is_lasting) {
+                return Err(io::Error::other(fault.message));
+            }
+            self.applier.progress.notify_waiters();
+            tokio::time::sleep(STALL_POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
@@ -184,6 +205,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
+            self.await_writable_disk().await?;
             self.await_flush().await;
             self.await_compaction().await;
             let commands = match &entry.payload {

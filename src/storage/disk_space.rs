@@ -1,15 +1,25 @@
 //! Monitors the free space on a member's file systems against a reserve.
 //!
-//! The reserve is kept for operations that free space: deletes, compactions, and the snapshot that
-//! allows the WAL to be purged. Client writes are rejected once free space drops below the reserve
-//! (`maintenance::space_alarm` raises NOSPACE). If the disk fills up completely, the WAL and the
-//! install of a received snapshot wait for space instead of failing. A failed fsync of the WAL is
-//! still fatal.
+//! The reserve is kept for operations that free space: deletes, compactions, and the flush that
+//! allows the WAL to be purged. The free space beyond it is the *headroom*. A member passes these
+//! stages as its disk fills up:
+//!
+//! 1. Optional WAL, garbage and caches are limited to shares of the headroom, and shrink with it.
+//! 2. *Low:* there is no headroom, so all of them go.
+//! 3. *Stalled:* a quarter of the reserve is used, and writes wait for the space being reclaimed.
+//! 4. *Full:* too little can be reclaimed, or the stall has lasted too long. Client writes are
+//!    rejected, and `maintenance::space_alarm` raises NOSPACE.
+//!
+//! If no byte is left, the WAL and the install of a received snapshot wait for space instead of
+//! failing, and the [ballast](super::ballast) provides some. A failed fsync of the WAL is still fatal.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 use std::{fmt, io};
+
+use parking_lot::Mutex;
 
 use super::fs::{Disk, Space};
 use super::write_budget::WriteBudget;
@@ -21,6 +31,15 @@ const RESERVE_DIVISOR: u64 = 8;
 /// Writes between two polls may use 1/N of the reserve, so that they rarely wait. The rest holds a
 /// WAL segment and the two data files of a garbage collection.
 const WRITABLE_RESERVE_DIVISOR: u64 = 4;
+/// The interval between polls. Times are counted in polls, so that a suspended process does not
+/// exceed them.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// After a stall of this length, followers, backups and downloads lose the files that they still read.
+const READER_STALL_MAX: Duration = Duration::from_secs(2);
+/// After a stall of this length, the disk counts as full. It is below the timeout of a request.
+const STALL_MAX: Duration = Duration::from_secs(6);
+/// The time for which [`DiskSpace::request_space`] has effect.
+const REQUEST_EXPIRY: Duration = Duration::from_secs(10);
 
 /// Returns the size of the configured reserve on a file system.
 pub fn reserve_size_bytes(reserve: DiskReserve, space: Space) -> u64 {
@@ -73,14 +92,49 @@ pub fn require_free_space(disk: &dyn Disk, dir: &Path, bytes: u64) -> io::Result
     }
 }
 
+/// The space that a member holds and can free by itself.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Reclaimable {
+    /// An upper bound on the optional WAL, garbage and temporary files.
+    pub bytes: u64,
+    /// The size of the ballast file, which counts as free space.
+    pub ballast_bytes: u64,
+    /// The space needed to reclaim the rest, which applies if the configured reserve is smaller.
+    pub reserve_bytes_min: u64,
+    /// The history that must be flushed first.
+    pub unflushed_bytes: u64,
+}
+
+/// The result of the last poll.
+#[derive(Clone, Default)]
+struct Reading {
+    /// The headroom of each directory, in the order of [`DiskSpace::dirs`].
+    headroom_bytes: Vec<u64>,
+    /// The reserve on the state's file system.
+    reserve_bytes: u64,
+    is_low: bool,
+    stalled_for: Duration,
+    /// Present if the disk is full.
+    shortage: Option<Shortage>,
+}
+
+/// A series of calls of [`DiskSpace::request_space`].
+#[derive(Default)]
+struct SpaceRequest {
+    age: Duration,
+    expiry_age: Duration,
+}
+
 /// Tracks whether a member is low on disk space.
 pub struct DiskSpace {
     disk: Arc<dyn Disk>,
     /// The member's directories, which may be on different file systems.
     dirs: Vec<PathBuf>,
     reserve: DiskReserve,
-    /// Result of the last poll.
-    is_low: AtomicBool,
+    reading: Mutex<Reading>,
+    /// True if `reading` has a shortage. Every write checks it.
+    is_full: AtomicBool,
+    request: Mutex<Option<SpaceRequest>>,
     /// See [`DiskSpace::set_tmpfs_low`].
     is_tmpfs_low: AtomicBool,
     /// See [`DiskSpace::set_memory_low`].
@@ -100,7 +154,9 @@ impl DiskSpace {
             disk,
             dirs,
             reserve,
-            is_low: false.into(),
+            reading: Mutex::default(),
+            is_full: false.into(),
+            request: Mutex::default(),
             is_tmpfs_low: false.into(),
             is_memory_low: false.into(),
             flush_bytes: 0.into(),
@@ -109,38 +165,130 @@ impl DiskSpace {
         }
     }
 
-    /// Returns the first file system whose free space is below the reserve. To avoid flapping, a
-    /// shortage clears only at 125% of the reserve.
+    /// Like [`DiskSpace::poll_with`], for a member that has nothing to reclaim.
     pub fn poll(&self) -> Option<Shortage> {
-        let was_low = self.is_low.load(Ordering::Acquire);
+        self.poll_with(Reclaimable::default())
+    }
+
+    /// Measures the free space, and returns the first file system that is full. To avoid flapping, it
+    /// stays full until 125% of the reserve is free.
+    pub fn poll_with(&self, reclaimable: Reclaimable) -> Option<Shortage> {
+        let previous = self.reading.lock().clone();
+        let was_full = previous.shortage.is_some();
+        let awaited_bytes = if was_full || previous.stalled_for >= STALL_MAX { 0 } else { reclaimable.bytes };
+        let mut reading = Reading::default();
         let mut writable_bytes = u64::MAX;
-        let shortage = self.dirs.iter().find_map(|dir| {
-            let space = match self.disk.space(dir) {
-                Ok(space) => space?,
-                Err(error) => {
-                    tracing::debug!(%error, dir = %dir.display(), "cannot determine the free disk space");
-                    return None;
-                }
+        for dir in &self.dirs {
+            let space = self.disk.space(dir).inspect_err(|error| {
+                tracing::debug!(%error, dir = %dir.display(), "cannot determine the free disk space");
+            });
+            let Ok(Some(space)) = space else {
+                reading.headroom_bytes.push(u64::MAX);
+                continue;
             };
-            let reserve = reserve_size_bytes(self.reserve, space);
-            let is_flush_target = reserve > 0 && self.dirs.first() == Some(dir);
-            let flush_bytes = if is_flush_target { self.flush_bytes.load(Ordering::Relaxed) } else { 0 };
-            let needed_bytes = flush_bytes.saturating_add(if was_low { reserve + reserve / 4 } else { reserve });
-            let free_bytes = space.free_bytes;
+            let mut reserve = reserve_size_bytes(self.reserve, space);
+            let mut free_bytes = space.free_bytes;
+            let mut flush_bytes = 0;
+            if self.is_on_state_disk(dir) {
+                if reserve > 0 {
+                    flush_bytes = self.flush_bytes.load(Ordering::Relaxed);
+                } else if reclaimable.reserve_bytes_min > 0 {
+                    flush_bytes = reclaimable.unflushed_bytes;
+                }
+                reserve = reserve.max(reclaimable.reserve_bytes_min);
+                free_bytes = free_bytes.saturating_add(reclaimable.ballast_bytes);
+                reading.reserve_bytes = reserve;
+            }
             if reserve > 0 {
                 let kept_bytes = flush_bytes.saturating_add(reserve - reserve / WRITABLE_RESERVE_DIVISOR);
                 writable_bytes = writable_bytes.min(free_bytes.saturating_sub(kept_bytes));
             }
-            (free_bytes < needed_bytes).then(|| Shortage { dir: dir.clone(), free_bytes, needed_bytes })
+            let needed_bytes = flush_bytes.saturating_add(if was_full { reserve + reserve / 4 } else { reserve });
+            reading.headroom_bytes.push(free_bytes.saturating_sub(needed_bytes));
+            reading.is_low |= free_bytes < needed_bytes;
+            if free_bytes.saturating_add(awaited_bytes) < needed_bytes {
+                reading.shortage.get_or_insert_with(|| Shortage { dir: dir.clone(), free_bytes, needed_bytes });
+            }
+        }
+        if writable_bytes == 0 {
+            reading.stalled_for = previous.stalled_for + POLL_INTERVAL;
+        }
+        self.request.lock().take_if(|request| {
+            request.age += POLL_INTERVAL;
+            request.age > request.expiry_age
         });
-        self.is_low.store(shortage.is_some(), Ordering::Release);
+        self.is_full.store(reading.shortage.is_some(), Ordering::Release);
         self.writable_bytes.store(writable_bytes, Ordering::Relaxed);
-        shortage
+        *self.reading.lock() = reading;
+        self.shortage()
     }
 
-    /// Returns the space on the state's file system that optional data may take.
+    fn is_on_state_disk(&self, dir: &Path) -> bool {
+        let device = |dir: &Path| Some(self.disk.stat(dir).ok()??.device);
+        dir == self.dirs[0] || device(dir).is_some_and(|own| Some(own) == device(&self.dirs[0]))
+    }
+
+    /// Returns the file system that the last poll found full.
+    pub fn shortage(&self) -> Option<Shortage> {
+        self.reading.lock().shortage.clone()
+    }
+
+    /// Returns the headroom on the state's file system, or `u64::MAX` if it is unknown.
     pub fn state_headroom_bytes(&self) -> u64 {
-        if self.is_low() { 0 } else { self.writable_bytes() }
+        self.headroom_bytes(<[u64]>::first)
+    }
+
+    /// Like [`DiskSpace::state_headroom_bytes`], for the WAL.
+    pub fn wal_headroom_bytes(&self) -> u64 {
+        self.headroom_bytes(<[u64]>::last)
+    }
+
+    fn headroom_bytes(&self, select: fn(&[u64]) -> Option<&u64>) -> u64 {
+        if self.is_tmpfs_low() || self.is_space_requested() {
+            return 0;
+        }
+        select(&self.reading.lock().headroom_bytes).copied().unwrap_or(u64::MAX)
+    }
+
+    /// Returns true if files that only save time should be deleted. [`DiskSpace::can_spare`] needs
+    /// twice as much headroom, so they do not return at once.
+    pub fn should_drop_caches(&self) -> bool {
+        let reserve_bytes = self.reading.lock().reserve_bytes;
+        self.state_headroom_bytes() <= reserve_bytes / 2
+    }
+
+    /// Returns true if writes have waited too long for the files that readers still use.
+    pub fn must_evict_readers(&self) -> bool {
+        self.is_full() || self.reading.lock().stalled_for >= READER_STALL_MAX
+    }
+
+    /// Makes the member free all that it can for a while, because a snapshot does not fit. Returns the
+    /// time for which it has been doing so.
+    pub fn request_space(&self) -> Duration {
+        let mut request = self.request.lock();
+        // Without a poll, the request would never expire.
+        if self.reading.lock().headroom_bytes.is_empty() {
+            return Duration::ZERO;
+        }
+        let request = request.get_or_insert_default();
+        request.expiry_age = request.age + REQUEST_EXPIRY;
+        request.age
+    }
+
+    /// Returns true while [`DiskSpace::request_space`] has effect.
+    pub fn is_space_requested(&self) -> bool {
+        self.request.lock().is_some()
+    }
+
+    /// Waits while the member is stalled. The writes that other members have admitted wait here,
+    /// because those members see only their own disks.
+    pub async fn await_reclaim(&self) {
+        for _ in 0..STALL_MAX.as_millis() / POLL_INTERVAL.as_millis() {
+            if self.writable_bytes() > 0 || self.is_full() {
+                return;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Returns the space that client writes may take after the last poll.
@@ -156,7 +304,7 @@ impl DiskSpace {
         let fits = |space: Space| {
             space.free_bytes.saturating_sub(reserve_size_bytes(self.reserve, space).saturating_mul(2)) >= bytes
         };
-        !self.is_low() && space.is_none_or(fits)
+        !self.is_low() && !self.should_drop_caches() && space.is_none_or(fits)
     }
 
     /// Returns each directory with the space on its file system, omitting those for which it is
@@ -189,7 +337,7 @@ impl DiskSpace {
 
     /// Returns true if disk space or memory is so short that a voter raises NOSPACE.
     pub fn is_out_of_space(&self) -> bool {
-        self.is_low() || self.is_memory_low.load(Ordering::Acquire)
+        self.is_full() || self.is_memory_low.load(Ordering::Acquire)
     }
 
     /// Returns the monitored directories: the state's and the WAL's, or none for a member in
@@ -201,7 +349,17 @@ impl DiskSpace {
     /// Returns true if free space was below the reserve at the last poll, or tmpfs is short of
     /// memory.
     pub fn is_low(&self) -> bool {
-        self.is_low.load(Ordering::Acquire) || self.is_tmpfs_low.load(Ordering::Acquire)
+        self.reading.lock().is_low || self.is_tmpfs_low()
+    }
+
+    /// Returns true if client writes must be rejected.
+    pub fn is_full(&self) -> bool {
+        self.is_full.load(Ordering::Acquire) || self.is_tmpfs_low()
+    }
+
+    /// See [`DiskSpace::set_tmpfs_low`].
+    pub fn is_tmpfs_low(&self) -> bool {
+        self.is_tmpfs_low.load(Ordering::Acquire)
     }
 }
 
@@ -228,6 +386,21 @@ mod tests {
         assert_eq!((shortage.free_bytes, shortage.needed_bytes), (50, 100));
         assert!(require_free_space(&disk, Path::new("/"), 50).is_ok());
         assert_eq!(require_free_space(&disk, Path::new("/"), 51).unwrap_err().kind(), io::ErrorKind::StorageFull);
+    }
+
+    #[test]
+    fn disk_is_full_only_if_reclaiming_cannot_help_or_takes_too_long() {
+        let disk = SimDisk::new();
+        disk.set_faults(Faults { capacity_bytes: Some(60), ..Faults::default() });
+        let new = || DiskSpace::new(Arc::new(disk.clone()), vec!["/".into()], DiskReserve::Bytes(100));
+        let reclaimable = |bytes| Reclaimable { bytes, ballast_bytes: 10, ..Reclaimable::default() };
+        assert!(new().poll_with(reclaimable(29)).is_some());
+
+        let space = new();
+        assert_eq!(space.poll_with(reclaimable(30)), None);
+        assert!(space.is_low() && space.writable_bytes() == 0 && !space.must_evict_readers());
+        let polls = (1..100).find(|_| space.poll_with(reclaimable(30)).is_some()).unwrap();
+        assert_eq!(POLL_INTERVAL * polls, STALL_MAX);
     }
 
     #[test]

@@ -6,6 +6,7 @@
 
 pub mod backend;
 
+pub mod ballast;
 pub mod data_dir;
 pub mod data_file;
 pub mod disk_space;

@@ -72,10 +72,8 @@ impl WriteBudget {
     /// before the measurement.
     pub fn refill(&self, measure: impl FnOnce() -> u64) {
         let ended = self.ended_bytes.load(Ordering::Acquire);
-        self.limit_bytes.store(
-            ended.saturating_add(measure().min(self.cap_bytes.load(Ordering::Relaxed)).max(1)),
-            Ordering::Release,
-        );
+        let bytes = measure().min(self.cap_bytes.load(Ordering::Relaxed).max(1));
+        self.limit_bytes.store(ended.saturating_add(bytes), Ordering::Release);
         self.refilled.notify_waiters();
     }
 }
@@ -109,6 +107,8 @@ mod tests {
         });
         assert!(budget.try_acquire(1).is_none(), "the measurement may have missed the large write");
         budget.refill(|| 0);
+        assert!(budget.try_acquire(1).is_none());
+        budget.refill(|| 1);
         assert_eq!([1, 1].map(|bytes| budget.try_acquire(bytes).is_some()), [true, false]);
     }
 

@@ -37,6 +37,7 @@ mod degraded;
 mod direct;
 mod disaster;
 mod disk;
+mod disk_pressure;
 mod embed;
 mod encryption;
 mod etcd_file;

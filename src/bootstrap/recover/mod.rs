@@ -185,6 +185,8 @@ fn open_dir(
         let (open, opened) = if exists { index::open_while(&index, load)? } else { (None, load(EntryBlocks::new())) };
         MemberStorage { index: Index::new(Box::new(move || open::reopen(&index, true)), open, exists), ..opened? }
     };
+    let index = backend_options(&data_dir, data_dir.index_dir());
+    let opened = MemberStorage { index: opened.index.with_discard(move || open::discard(&index)), ..opened };
     let dirs = vec![data_dir.state_dir(), data_dir.wal_dir().to_owned()];
     let disk_space = Arc::new(DiskSpace::new(Arc::new(RealDisk), dirs, config.disk_reserve));
     Ok(MemberStorage { data_dir: Some(data_dir), disk_space, ..opened })

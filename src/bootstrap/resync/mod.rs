@@ -7,6 +7,7 @@
 
 mod files;
 mod responder;
+pub mod superseded;
 
 use std::io;
 use std::path::Path;

@@ -1,8 +1,9 @@
 //! Stops client writes before the disk or memory runs out. Runs as a background task of the server.
 //!
-//! The task raises the cluster-wide NOSPACE alarm when one of this member's file systems has less
-//! than `--disk-reserve-bytes` free, or the member nears `--memory-limit`. It clears the alarm
-//! when the shortage ends. A learner only warns, because the voters do not depend on it.
+//! The task raises the cluster-wide NOSPACE alarm when one of this member's file systems is full
+//! (`storage::disk_space`), or the member nears `--memory-limit`. It clears the alarm when the shortage
+//! ends. A learner only warns, because the voters do not depend on it. A member that cannot write its
+//! files raises no alarm either, because no client could end its shortage.
 //!
 //! The backend quota (`api::grpc::limits::quota`) uses the same alarm, and `alarm disarm` does not
 //! distinguish them. A marker file in the data directory ensures that this task clears only its own
@@ -20,9 +21,9 @@ use pb::alarm_request::AlarmAction;
 
 use self::memory::MemoryGuard;
 use crate::proto::etcdserverpb as pb;
+use crate::raft::guards::hang_monitor::Hang;
 use crate::raft::{Error, Node};
 use crate::state::Command;
-use crate::storage::disk_space::Shortage;
 use crate::storage::fs::{Disk, OpenMode, parent_of};
 use crate::storage::write_gate::WriteGate;
 
@@ -30,9 +31,6 @@ use crate::storage::write_gate::WriteGate;
 const INTERVAL: Duration = Duration::from_millis(250);
 /// Delay after a failed proposal.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// A write takes space in a data file and in the WAL, where a large entry can leave as much of its
-/// segment unused.
-const COPIES_PER_WRITE: u64 = 3;
 
 /// A file whose presence records that this task raised the alarm.
 #[derive(Clone)]
@@ -82,7 +80,7 @@ impl AlarmMarker {
 pub async fn run(node: Arc<Node>, marker: AlarmMarker, mut memory: MemoryGuard) -> Infallible {
     let mut owns_alarm = marker.exists();
     loop {
-        let disk = poll_disk(&node);
+        let disk = node.storage().disk_space.shortage();
         let ram = memory.poll(&node);
         node.storage().disk_space.set_tmpfs_low(ram.as_ref().is_some_and(memory::Shortage::includes_tmpfs));
         node.storage().disk_space.set_memory_low(ram.is_some());
@@ -91,7 +89,10 @@ pub async fn run(node: Arc<Node>, marker: AlarmMarker, mut memory: MemoryGuard) 
         let member_id = node.status().member_id;
         let alarm = pb::AlarmMember { member_id, alarm: pb::AlarmType::Nospace.into() };
         let is_raised = node.store().alarms().contains(&alarm);
+        // A member that is about to stop must not leave its alarm behind.
+        let shortage = shortage.filter(|_| !matches!(node.hang(), Some(Hang::Unwritable | Hang::Flush(_))));
         let transition = match &shortage {
+            Some(_) if node.storage().flusher.failures().is_blocked() => None,
             Some(shortage) if !node.voters().contains(&member_id) => {
                 tracing::warn!(%shortage, "this member does not vote and is short of space, so it may fall behind");
                 None
@@ -125,18 +126,6 @@ pub async fn run(node: Arc<Node>, marker: AlarmMarker, mut memory: MemoryGuard) 
             owns_alarm = false;
         }
     }
-}
-
-/// Measures the free space and refills the write budget. Every voter admits writes that all of them
-/// store, so each takes an equal share.
-fn poll_disk(node: &Node) -> Option<Shortage> {
-    let (space, mut shortage) = (&node.storage().disk_space, None);
-    space.write_budget.refill(|| {
-        space.set_flush_bytes(node.store().flush_bytes_max());
-        shortage = space.poll();
-        space.writable_bytes() / (COPIES_PER_WRITE * node.voters().len().max(1) as u64)
-    });
-    shortage
 }
 
 /// On the leader, finds a NOSPACE alarm of a removed member. Operators often remove a member with a

@@ -8,6 +8,7 @@
 mod collection;
 mod commit;
 mod compaction;
+mod directory_check;
 mod repair;
 mod worker;
 

@@ -9,7 +9,7 @@ use super::collection::{Collection, drop_dead_files};
 use super::commit::PendingCommit;
 use super::compaction::Compaction;
 use super::repair::Repair;
-use super::{Context, EXITED, POLL_INTERVAL, Requests, Waiter};
+use super::{Context, EXITED, POLL_INTERVAL, Requests, Waiter, directory_check};
 use crate::base::blocking::trim_allocator;
 use crate::base::member_scope;
 use crate::persist::write_failures::Operation;
@@ -30,6 +30,8 @@ pub(super) struct Worker {
     rewrite_at: Duration,
     /// The time before which a failed flush or commit is not retried.
     write_at: Duration,
+    /// The time of the next check of the directories.
+    check_at: Duration,
 }
 
 impl Worker {
@@ -42,6 +44,7 @@ impl Worker {
             pending: PendingCommit::default(),
             defragmentations: Vec::new(),
             rewrite_at: Duration::ZERO,
+            check_at: Duration::ZERO,
             write_at: Duration::ZERO,
         }
     }
@@ -92,6 +95,11 @@ impl Worker {
         live.writes.catch_up(&live.store);
         let compaction_delay = self.compaction.step(&self.context);
         let now = live.clock.now();
+        if now >= self.check_at {
+            self.check_at = now + POLL_INTERVAL / 2;
+            let error = directory_check::run(&self.context).err();
+            self.context.shared.failures.record(Operation::DirectoryCheck, error.as_ref(), now);
+        }
         let mut has_more = false;
         if now >= self.rewrite_at.max(self.write_at) && compaction_delay != Some(Duration::ZERO) {
             match self.rewrite(compaction_delay.is_none() && !self.defragmentations.is_empty()) {
@@ -127,7 +135,9 @@ impl Worker {
         let dead_bytes = drop_dead_files(&self.context)?;
         self.pending.replaced_bytes += dead_bytes;
         // Only a commit frees space, so no copy may take the space that it needs.
-        if self.pending.is_due || dead_bytes > 0 && self.context.disk_space.is_low() {
+        let has_history = self.context.live.store.unflushed_bytes() > self.context.dir().file_bytes() / 2;
+        self.pending.is_due |= self.context.disk_space.is_low() && (dead_bytes > 0 || has_history);
+        if self.pending.is_due {
             return Ok(true);
         }
         if self.repair()? {

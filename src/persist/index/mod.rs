@@ -32,6 +32,9 @@ const IDLE_CACHE_BYTES: u64 = 4 << 20;
 /// Opens the backend. One that is corrupt or has an old data key is replaced by an empty one.
 pub type Opener = Box<dyn FnMut() -> Result<Box<dyn Backend>, Error> + Send>;
 
+/// Deletes the files of the closed backend.
+type Discard = Box<dyn Fn() -> Result<(), Error> + Send>;
+
 /// A shared handle to the index. The default stores nothing.
 #[derive(Clone, Default)]
 pub struct Index(Arc<Shared>);
@@ -60,6 +63,7 @@ struct Status {
 
 struct Updater {
     opener: Opener,
+    discard: Option<Discard>,
     open: Option<OpenIndex>,
     matched: Weak<Manifest>,
 }
@@ -69,8 +73,22 @@ impl Index {
     /// it has files. Otherwise it is created with the first data file.
     pub fn new(opener: Opener, open: Option<OpenIndex>, exists: bool) -> Self {
         let status = Status { exists, key_id: open.as_ref().map(|open| open.backend.key_id()), ..Status::default() };
-        let updater = Mutex::new(Some(Updater { opener, open, matched: Weak::new() }));
+        let updater = Mutex::new(Some(Updater { opener, discard: None, open, matched: Weak::new() }));
         Self(Arc::new(Shared { updater, status: Mutex::new(status), ..Shared::default() }))
+    }
+
+    /// Lets the index delete its files with `discard` while the disk is short of space.
+    #[must_use]
+    pub fn with_discard(self, discard: impl Fn() -> Result<(), Error> + Send + 'static) -> Self {
+        if let Some(updater) = &mut *self.0.updater.lock() {
+            updater.discard = Some(Box::new(discard));
+        }
+        self
+    }
+
+    /// Makes an idle thread check the manifest and the free space now.
+    pub fn wake(&self) {
+        self.0.wake.notify();
     }
 
     pub(super) fn start(&self, snapshots: Snapshots, disk_space: Arc<DiskSpace>) -> io::Result<()> {
@@ -159,6 +177,17 @@ impl Updater {
             return Ok(());
         }
         let _guard = snapshots.dir().enter().map_err(|_| Error::Ending)?;
+        let exists = shared.status.lock().exists;
+        if !exists && !disk_space.can_spare(0) {
+            return Ok(());
+        }
+        if let Some(discard) = self.discard.as_ref().filter(|_| disk_space.should_drop_caches()) {
+            self.open = None;
+            discard()?;
+            shared.status.lock().exists = false;
+            tracing::info!("deleted the index to free disk space; a start reads the data files instead");
+            return Ok(());
+        }
         shared.status.lock().exists = true;
         let mut open = match self.open.take().filter(|open| !open.backend.has_outdated_key()) {
             Some(open) => open,

@@ -10,19 +10,23 @@ pub mod bbolt;
 mod build;
 pub mod convert;
 mod repair;
+pub mod spill;
+pub mod superseded;
 mod throttle;
 pub mod transfer;
 
 use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
 pub use self::bbolt::{ClientSnapshot, SnapshotProducer, StateView, load};
+use self::spill::SpillFiles;
 use self::throttle::Throttle;
+use self::transfer::Inbox;
 use super::applied_state::{AppliedState, LoadedState};
 use super::flush::flush;
 use super::manifest::{Committer, Copies, Manifest, NAMES};
@@ -96,10 +100,8 @@ struct Inner {
     committer: Mutex<Committer>,
     // Held only briefly.
     current: Mutex<Option<Arc<Manifest>>>,
-    /// The complete files of an interrupted transfer.
-    received: Mutex<Vec<Arc<DataFile>>>,
-    /// The spill files of client snapshots, with the size that each may reach.
-    spools: Mutex<Vec<(Weak<dyn File>, u64)>>,
+    inbox: Inbox,
+    spill_files: SpillFiles,
     /// True once the member is stopping.
     has_stopped: AtomicBool,
     blocked_install: PendingIo,
@@ -112,9 +114,16 @@ impl Snapshots {
     }
 
     fn new(dir: Arc<DataFiles>, is_in_memory: bool, committer: Committer) -> Self {
-        let committer = Mutex::new(committer);
-        let (current, received, spools, has_stopped, blocked_install) = Default::default();
-        Self(Arc::new(Inner { dir, is_in_memory, committer, current, received, spools, has_stopped, blocked_install }))
+        Self(Arc::new(Inner {
+            dir,
+            is_in_memory,
+            committer: Mutex::new(committer),
+            current: Mutex::default(),
+            inbox: Inbox::default(),
+            spill_files: SpillFiles::default(),
+            has_stopped: AtomicBool::new(false),
+            blocked_install: PendingIo::default(),
+        }))
     }
 
     /// Reads the manifest in `dir`, and changes nothing. There is no current snapshot until
@@ -166,6 +175,7 @@ impl Snapshots {
             data_file::number_of(name).is_some() && !named.contains(name)
                 || name.starts_with(TEMPORARY_PREFIX)
                 || name.starts_with(repair::MARKER_PREFIX)
+                || name.starts_with(superseded::MARKER_PREFIX)
                 || name.strip_suffix(".new").is_some_and(|name| NAMES.contains(&name))
         })
     }
@@ -208,7 +218,7 @@ impl Snapshots {
             committer.commit(self.dir(), &manifest)?;
             // Dropped outside the lock.
             let _previous = self.0.current.lock().replace(manifest);
-            self.0.received.lock().clear();
+            self.0.inbox.received.lock().clear();
         }
         Ok(())
     }
@@ -277,7 +287,7 @@ impl Snapshots {
     /// Returns the size of the manifest and the data files that lack the current key. Blocks.
     pub fn outdated_bytes(&self) -> u64 {
         // No transfer is worth keeping an old key for.
-        self.0.received.lock().retain(|file| !file.has_old_key());
+        self.0.inbox.received.lock().retain(|file| !file.has_old_key());
         self.dir().outdated_bytes()
             + self.manifest().filter(|_| self.needs_rewrite()).map_or(0, |manifest| manifest.bytes())
     }
@@ -328,14 +338,15 @@ impl Snapshots {
     /// its size, and that of all open ones.
     pub fn prepare_for_client(&self, state: StateView<Export>, disk_space: &DiskSpace) -> io::Result<ClientSnapshot> {
         let (bytes, produce) = state.stream()?;
-        let mut spools = self.0.spools.lock();
-        spools.retain(|(file, _)| file.strong_count() > 0);
-        let promised_bytes: u64 = spools.iter().map(|(_, bytes)| bytes).sum();
         // A simulation has no thread on which the writer could wait.
-        let fits = self.is_in_memory() || cfg!(feature = "simulation") || disk_space.can_spare(promised_bytes + bytes);
-        let file = fits.then(|| self.create_spool()).transpose()?;
-        spools.extend(file.as_ref().map(|file| (Arc::downgrade(file), bytes)));
+        let fits = |bytes| self.is_in_memory() || cfg!(feature = "simulation") || disk_space.can_spare(bytes);
+        let file = self.0.spill_files.create(bytes, fits, || self.create_spool())?;
         Ok(ClientSnapshot { bytes, file, produce })
+    }
+
+    /// Returns the spill files of the snapshots that clients are downloading.
+    pub fn spill_files(&self) -> &SpillFiles {
+        &self.0.spill_files
     }
 
     /// Returns the free space beyond the default disk reserve, if it is known.

@@ -13,11 +13,14 @@
 use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
 use bytes::{Buf, Bytes, BytesMut};
+use parking_lot::Mutex;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
+use super::superseded::SupersededFiles;
 use super::{Snapshots, StateView, bbolt};
 use crate::base::{member_scope, memory_budget};
 use crate::persist::manifest::{Manifest, StoredManifest};
@@ -130,6 +133,17 @@ impl Write for Pipe {
     }
 }
 
+/// The state that a receiver keeps from one transfer to the next.
+#[derive(Default)]
+pub(super) struct Inbox {
+    /// The complete files of an interrupted transfer.
+    pub received: Mutex<Vec<Arc<DataFile>>>,
+    /// The member's own files, if a transfer may take their space.
+    pub superseded: Mutex<Option<SupersededFiles>>,
+    /// True once this process has marked its state as superseded.
+    pub is_marked: AtomicBool,
+}
+
 /// A snapshot being received.
 pub struct Incoming {
     snapshots: Snapshots,
@@ -155,7 +169,7 @@ enum Stage {
 impl Snapshots {
     /// Returns the IDs of the files that the next transfer may omit.
     pub fn received_files(&self) -> Vec<u64> {
-        self.0.received.lock().iter().take(RESUMED_FILES_MAX).map(|file| file.meta().id()).collect()
+        self.0.inbox.received.lock().iter().take(RESUMED_FILES_MAX).map(|file| file.meta().id()).collect()
     }
 
     /// Returns the free space if a stream of `bytes` does not fit. The default disk reserve stays
@@ -163,7 +177,7 @@ impl Snapshots {
     pub fn lacks_space_for(&self, bytes: u64) -> io::Result<Option<u64>> {
         let free_bytes = if self.is_in_memory() { Some(memory_budget::limit_bytes()) } else { self.spare_bytes()? };
         // The files of another leader's transfer may be what takes the space.
-        Ok(free_bytes.filter(|free_bytes| bytes > *free_bytes).inspect(|_| self.0.received.lock().clear()))
+        Ok(free_bytes.filter(|free_bytes| bytes > *free_bytes).inspect(|_| self.0.inbox.received.lock().clear()))
     }
 
     /// Starts to receive a snapshot.
@@ -216,7 +230,8 @@ impl Incoming {
         };
         match self.stage {
             Stage::Manifest => {
-                (self.stored, self.stage) = (StoredManifest::from_bytes(&decode(0, 0)?)?, Stage::Selection)
+                self.stored = StoredManifest::from_bytes(&decode(0, 0)?)?;
+                self.stage = Stage::Selection;
             }
             Stage::Selection => self.select(&decode(0, 1)?)?,
             _ => {
@@ -239,7 +254,7 @@ impl Incoming {
     /// Takes over the files that the sender omits, and deletes the rest of an earlier transfer. Fails
     /// if the other files cannot fit, because a repair learns their size only here.
     fn select(&mut self, is_sent: &[u8]) -> io::Result<()> {
-        let mut received = std::mem::take(&mut *self.snapshots.0.received.lock());
+        let mut received = std::mem::take(&mut *self.snapshots.0.inbox.received.lock());
         for (pos, file) in self.stored.files.iter().enumerate() {
             if is_sent.get(pos) == Some(&1) {
                 self.files.push(None);
@@ -254,6 +269,7 @@ impl Incoming {
         let dir = self.snapshots.dir();
         dir.remove_unused();
         let bytes = self.missing.iter().map(|pos| self.stored.files[*pos].meta.frame_bytes()).sum();
+        self.snapshots.delete_superseded_files(&self.stored, bytes)?;
         require_free_space(&**dir.disk(), dir.path(), bytes)?;
         self.stage = Stage::Files;
         Ok(())
@@ -286,6 +302,6 @@ impl Incoming {
 
 impl Drop for Incoming {
     fn drop(&mut self) {
-        self.snapshots.0.received.lock().extend(self.files.drain(..).flatten());
+        self.snapshots.0.inbox.received.lock().extend(self.files.drain(..).flatten());
     }
 }

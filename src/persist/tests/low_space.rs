@@ -130,6 +130,9 @@ fn snapshot_for_a_client_spills_only_if_it_fits() {
     assert!(first.file.is_some());
     assert!(prepare().file.is_none(), "the first file is still empty, but may grow");
     drop(first);
+    let revoked = prepare().file.unwrap();
+    drop(snapshots.spill_files().revoke());
+    assert!(revoked.read_at(0, &mut [0]).is_err());
     assert!(prepare().file.is_some());
 }
 

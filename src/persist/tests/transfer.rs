@@ -185,3 +185,20 @@ fn encrypted_receiver_keeps_compressed_files_for_a_retry() {
     assert_eq!((receiver.outdated_bytes(), receiver.received_files().len()), (0, 1));
     assert!(receive(&receiver, &stream).unwrap().files.iter().all(|file| file.needs_decompression()));
 }
+
+#[test]
+fn superseded_files_go_only_for_a_snapshot_that_is_new_enough_and_fits() {
+    let manifest = sent(&SimDisk::new(), &Options::default());
+    let stream = stream_of(&manifest, FORMAT, &[]).unwrap();
+    for (index, free_bytes, is_deleted) in [(4, 1 << 20, false), (3, 0, false), (3, 1 << 20, true)] {
+        let disk = SimDisk::new();
+        open(&disk).save(&model(1), applied_state(1)).unwrap();
+        let own = open(&disk).manifest().unwrap().files[0].path();
+        disk.set_faults(Faults { capacity_bytes: Some(disk.used_bytes() + free_bytes), ..Faults::default() });
+        let dir = DataFiles::open(Arc::new(disk.clone()), DIR.into(), Options::default()).unwrap();
+        let (receiver, _) = Snapshots::scan(dir).unwrap();
+        receiver.supersede_files(index).unwrap();
+        assert_eq!(receive(&receiver, &stream).is_ok(), free_bytes > 0);
+        assert_eq!(disk.exists(&own).unwrap(), !is_deleted);
+    }
+}

@@ -3,10 +3,15 @@
 //!
 //! The leader writes in parallel with its followers, so it keeps committing on a hung disk while
 //! the cluster has silently lost a voter. It therefore hands over as soon as it can.
+//!
+//! Writes that keep failing count as a hung disk. If either lasts, the member stops, unless it is only
+//! waiting for disk space.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::base::member_scope::MemberScope;
+use crate::persist::write_failures::{Fault, Operation};
 use crate::raft::Node;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
@@ -18,10 +23,19 @@ const FLUSH_FACTOR: u32 = 8;
 /// Election timeouts for which a leader with a hung disk tries to hand over, and then pauses.
 const RESIGN_ELECTION_TIMEOUTS: u32 = 3;
 const RETRY_ELECTION_TIMEOUTS: u32 = 10;
+/// A member fails its probes after its writes have failed for this long.
+const FAULT_TIMEOUT: Duration = Duration::from_secs(2);
+/// It stops after one operation has been pending for this long, if that is overdue.
+const HANG_STOP_TIMEOUT: Duration = Duration::from_secs(60);
+/// An operation of the flusher that takes this long holds back apply, and any alarm.
+const FLUSH_STUCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An overdue operation, with the time that it was allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Hang {
+    /// A write that keeps failing.
+    #[error("this member cannot write its files")]
+    Unwritable,
     /// A write or sync of the WAL.
     #[error("the disk is hung or full: a WAL write has been in progress for more than {0:?}")]
     Wal(Duration),
@@ -56,6 +70,14 @@ impl StallTimer {
     }
 }
 
+/// Returns the reason to stop a member that has `fault`, and whose oldest disk operation is `pending_for`.
+fn stop_cause(fault: Option<&Fault>, pending_for: Duration, overdue_after: Duration) -> Option<String> {
+    if pending_for >= HANG_STOP_TIMEOUT.max(overdue_after) {
+        return Some(format!("a disk operation has been in progress for {} s", pending_for.as_secs()));
+    }
+    fault.filter(|fault| fault.is_lasting()).map(|fault| fault.message.clone())
+}
+
 impl Node {
     /// Returns this member's overdue operation, if it has one.
     pub fn hang(&self) -> Option<Hang> {
@@ -65,7 +87,7 @@ impl Node {
     /// Returns true if member `id`, which may be this one, last reported a hung disk.
     pub fn is_disk_hung(&self, id: u64) -> bool {
         if id == self.identity.member_id {
-            return matches!(self.hang(), Some(Hang::Wal(_) | Hang::Install(_) | Hang::Flush(_) | Hang::CatchUp(_)));
+            return self.hang().is_some_and(|hang| !matches!(hang, Hang::Apply(_)));
         }
         self.peers.get(id).is_some_and(|peer| peer.is_disk_hung())
     }
@@ -75,6 +97,7 @@ impl Node {
         let wal_timeout = (self.election_timeout() * WAL_ELECTION_TIMEOUTS).max(WAL_TIMEOUT_MIN);
         let (flush_timeout, apply_timeout) = (wal_timeout * FLUSH_FACTOR, self.request_timeout());
         let [mut wal, mut install, mut flush, mut catch_up, mut apply, mut calm] = <[StallTimer; 6]>::default();
+        let mut wal_write = StallTimer::default();
         loop {
             tokio::time::sleep(self.meter().clock.until_next(SAMPLE_INTERVAL)).await;
             let applied = self.applier.applied_index();
@@ -84,8 +107,21 @@ impl Node {
             let flush = flush.sample(self.storage.flusher.pending_io().position());
             let catch_up = catch_up.sample(self.log_store.catch_up_io.position());
             let apply = apply.sample(has_backlog.then_some(applied));
-            let hang = (wal >= wal_timeout)
-                .then_some(Hang::Wal(wal_timeout))
+            let wal_write =
+                wal_write.sample(self.storage.wal.pending_io().position().filter(|_| !self.storage.wal.lacks_space()));
+            self.storage.flusher.failures().set_flush_stuck(flush >= FLUSH_STUCK_TIMEOUT);
+            let fault = self.poll_write_fault();
+            // A member without a directory has only a simulated disk, which a test may hold for any time.
+            if let Some(cause) =
+                stop_cause(fault.as_ref(), wal_write.max(flush).max(catch_up), flush_timeout + wal_timeout)
+                && !self.storage.disk_space.dirs().is_empty()
+            {
+                return self.stop_unwritable(&cause).await;
+            }
+            let hang = fault
+                .is_some_and(|fault| fault.duration >= FAULT_TIMEOUT)
+                .then_some(Hang::Unwritable)
+                .or((wal >= wal_timeout).then_some(Hang::Wal(wal_timeout)))
                 .or((install >= wal_timeout).then_some(Hang::Install(wal_timeout)))
                 .or((flush >= flush_timeout).then_some(Hang::Flush(flush_timeout)))
                 .or((catch_up >= flush_timeout).then_some(Hang::CatchUp(flush_timeout)))
@@ -102,6 +138,25 @@ impl Node {
                 None => tracing::info!("no operation is overdue any more"),
             }
         }
+    }
+
+    fn poll_write_fault(&self) -> Option<Fault> {
+        let failures = self.storage.flusher.failures();
+        let now = self.meter().clock.now();
+        failures.expire(now);
+        if let Some(result) = self.storage.wal.take_watermark_result() {
+            failures.record(Operation::Watermark, result.as_ref().err(), now);
+        }
+        failures.fault()
+    }
+
+    async fn stop_unwritable(&self, cause: &str) {
+        let reason = format!(
+            "this member cannot write its files ({cause}). Repair the disk or the directory, and start it again"
+        );
+        MemberScope::current().fail(reason.clone());
+        self.storage.snapshots.stop();
+        self.halt(reason).await;
     }
 
     /// Transfers leadership while this member's disk is hung and the others can do without it.

@@ -1,6 +1,6 @@
 //! Checks of what Raft assumes but cannot verify: that a peer is the member it claims to be, that
 //! no member has lost acknowledged data, that all members share one history and entry format, and
-//! that disk writes finish in time.
+//! that disk writes finish in time and a snapshot finds space.
 
 pub mod divergence;
 pub mod entry_format;
@@ -13,3 +13,4 @@ pub mod rejection;
 pub mod restored_member;
 pub mod rollback;
 pub mod slow_votes;
+mod superseded;

@@ -46,6 +46,7 @@ use crate::base::blocking::Pool;
 use crate::persist::manifest::Manifest;
 use crate::persist::snapshot::Snapshots;
 use crate::persist::snapshot::transfer::{self, Outgoing};
+use crate::persist::wal_readers::WalReader;
 use crate::proto::peer::{self, Envelope};
 use crate::state::Command;
 
@@ -110,11 +111,15 @@ impl Node {
         let send_permit =
             self.resync_limits.send_permit.clone().try_acquire_owned().map_err(|_| Error::TooManyRequests)?;
         let to_fatal = |error: io::Error| Error::Fatal(format!("snapshot: {error}"));
+        let last_index = manifest.applied_state.index();
         let prepare = crate::base::blocking::spawn(move || {
             Outgoing::new(&manifest, request.transfer_format, &request.received_files)
         });
         let outgoing = prepare.await.map_err(io::Error::other).flatten().map_err(to_fatal)?;
         let (_, chunks) = stream_snapshot(outgoing, self.log_store.catch_up_io.clone());
+        let storage = self.storage.clone();
+        let chunks = chunks
+            .inspect(move |_| storage.wal_readers.report(WalReader::Transfer, last_index, storage.state.clock.now()));
         Ok(Box::pin(stream::unfold((Box::pin(chunks), send_permit), async |(mut chunks, permit)| {
             Some((chunks.next().await?, (chunks, permit)))
         })))

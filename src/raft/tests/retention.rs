@@ -107,3 +107,18 @@ async fn unapplied_entries_trigger_no_snapshot() {
     assert!(member.storage().snapshots.manifest().is_none());
     member.shutdown().await;
 }
+
+#[tokio::test]
+async fn purge_for_space_drops_only_whole_segments() {
+    let member = node(Arc::new(SimDisk::new()), 1).await;
+    let retention = Retention::new(member.clone(), true);
+    let storage = member.storage();
+    member.propose(put("k", "v")).await.unwrap();
+    storage.disk_space.set_tmpfs_low(true);
+    assert_eq!(retention.purge_target(storage.wal.first_index(), storage.state.applied_index()), 0);
+    fill(&member, 3, || b'v').await;
+    member.propose(put("k", "w")).await.unwrap();
+    wait_until("the closed segments are freed", || storage.wal.closed_segment_bytes() == 0).await;
+    assert!(storage.wal.first_index() <= storage.state.applied_index());
+    member.shutdown().await;
+}

@@ -13,7 +13,7 @@
 //! member/first-start       the --initial-* flags, until the member has caught up (`bootstrap`)
 //! member/damaged-N/        a former member that --self-heal has quarantined
 //! member/log/              the WAL, unless --wal-dir names another directory
-//! member/state/            `data/` with the data files and the manifest, and `index/`
+//! member/state/            `data/` with the data files and the manifest, `index/` and `ballast`
 //! member/wal/              a guard file that stops etcd from starting; an imported etcd WAL
 //! member/snap/             an empty `db`, for installers; an imported etcd database, renamed
 //!
@@ -552,6 +552,6 @@ pub(super) fn snapshot_path(data_dir: &Path) -> PathBuf {
 }
 
 /// See [`DataDir::data_files_dir`].
-pub(super) fn data_files_path(data_dir: &Path) -> PathBuf {
+pub fn data_files_path(data_dir: &Path) -> PathBuf {
     state_path(data_dir).join("data")
 }

@@ -25,7 +25,7 @@ use std::fs::Permissions;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -92,6 +92,8 @@ pub struct DataFiles {
     handles: Mutex<Cache<u64, Arc<dyn File>>>,
     /// The files that wait for [`DataFiles::remove_unused`].
     unused: Mutex<Vec<FileMeta>>,
+    /// True once a failed deletion has been logged.
+    has_failed_removal: AtomicBool,
     /// The data key and size of each file that has been opened or created, until it is deleted.
     keys: Mutex<BTreeMap<u64, (u64, u64)>>,
     corruption: OnceLock<String>,
@@ -185,6 +187,7 @@ impl DataFiles {
             blocks: Mutex::new(Cache::new(cache_bytes.min(CACHE_BYTES_MAX.get()))),
             handles: Mutex::new(Cache::new(open_files_max(files_max).min(OPEN_FILES_MAX.get()))),
             unused: Mutex::default(),
+            has_failed_removal: AtomicBool::new(false),
             keys: Mutex::default(),
             corruption: OnceLock::new(),
             peers: Mutex::default(),
@@ -257,6 +260,11 @@ impl DataFiles {
         self.keys.lock().values().filter(|(key, _)| *key != key_id).map(|(_, bytes)| bytes).sum()
     }
 
+    /// Returns the size of all finished files, including those that only readers use.
+    pub fn total_bytes(&self) -> u64 {
+        self.keys.lock().values().map(|(_, bytes)| bytes).sum()
+    }
+
     /// Returns true if new files are compressed.
     pub fn compresses(&self) -> bool {
         self.options.compresses_encrypted || self.key().is_none()
@@ -289,7 +297,7 @@ impl DataFiles {
     }
 
     /// Deletes the files whose last handle is gone. Handles are dropped on any thread, so they leave
-    /// this blocking work to the owner. The next start deletes what this call cannot.
+    /// this blocking work to the owner. The next call retries what this one cannot delete.
     pub fn remove_unused(&self) {
         let Ok(_guard) = self.enter() else { return };
         let unused = std::mem::take(&mut *self.unused.lock());
@@ -299,7 +307,10 @@ impl DataFiles {
             let path = self.path.join(meta.name());
             match self.disk.remove(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    tracing::warn!(%error, path = %path.display(), "cannot delete an unused data file");
+                    if !self.has_failed_removal.swap(true, Ordering::Relaxed) {
+                        tracing::warn!(%error, path = %path.display(), "cannot delete an unused data file");
+                    }
+                    self.unused.lock().push(meta);
                 }
                 _ => drop(self.keys.lock().remove(&meta.number)),
             }

@@ -11,7 +11,7 @@ use prost::encoding::encode_varint;
 use super::block_index::BlockIndex;
 use super::format::{self, COMPRESSED_RECORDS, ENTRIES, Framing, Item, KEY_FRAME, PREAMBLE, RECORDS};
 use super::garbage::is_dead;
-use super::{DataFile, DataFiles, EntryBlocks, FileMeta, invalid, with_path};
+use super::{DataFile, DataFiles, FileMeta, invalid, with_path};
 use crate::base::member_scope::check_cancelled;
 use crate::base::tunable::Tunable;
 use crate::proto::{Record, Revision, Version};
@@ -178,12 +178,17 @@ impl Writer {
     /// it is. Compressed records stay compressed, even where new ones are not, unless `decompresses`
     /// is set.
     pub fn copy_live(&mut self, source: &DataFile, decompresses: bool) -> io::Result<()> {
-        let (dead, mut entries) = (source.dead(), VecDeque::new());
-        source.for_each_entry(&dead, &mut EntryBlocks::new(), |key, version| entries.push_back((key, version)))?;
+        let dead = source.dead();
+        let mut entry_blocks = source.entry_blocks();
+        let mut entries = VecDeque::new();
         for number in 0..source.index.record_blocks {
             let ordinals = source.index.ordinals(number);
-            let live: Vec<_> =
-                entries.drain(..ordinals.clone().filter(|ordinal| !is_dead(&dead, *ordinal)).count()).collect();
+            let count = ordinals.clone().filter(|ordinal| !is_dead(&dead, *ordinal)).count();
+            while entries.len() < count {
+                let (entry_block, ..) = entry_blocks.next().expect("the entry blocks cover every record");
+                entries.extend(source.entries(entry_block, None, &dead)?);
+            }
+            let live: Vec<_> = entries.drain(..count).collect();
             let (Some((_, first)), Some((_, last))) = (live.first(), live.last()) else { continue };
             let block = source.read_block(number)?;
             self.keeps_compression = block.first() == Some(&COMPRESSED_RECORDS) && !decompresses;

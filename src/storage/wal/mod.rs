@@ -63,9 +63,8 @@ use format::{Kind, Record};
 
 /// Default size of a segment file.
 pub const SEGMENT_BYTES: u64 = 16 << 20;
-/// A segment takes at most 1/N of its file system. It is allocated at once, so it must not
-/// exceed a quarter of the default disk reserve.
-const DISK_CAPACITY_DIVISOR: u64 = 32;
+/// A segment takes at most 1/N of its file system. No purge frees the active one or the next.
+const DISK_CAPACITY_DIVISOR: u64 = 64;
 /// WAL size from which startup loads segment indexes instead of scanning every segment. Below it, a
 /// full scan is too fast to be worth skipping.
 pub const INDEXED_SCAN_MIN_BYTES: u64 = 128 << 20;
@@ -354,6 +353,10 @@ struct Shared {
     /// See [`Wal::set_sync_delay`].
     sync_delay_micros: AtomicU64,
     pending_io: PendingIo,
+    /// True from a write that found the disk full until the end of its batch.
+    lacks_space: AtomicBool,
+    /// See [`Wal::take_watermark_result`].
+    watermark_result: Mutex<Option<io::Result<()>>>,
     cipher: Option<Cipher>,
 }
 
@@ -402,6 +405,8 @@ enum Request {
     Purge(u64, Bytes),
     /// Starts a new segment if the data key has changed.
     Rekey,
+    /// Deletes the files that are kept for recycling, unless there is ample space.
+    TrimSpares,
 }
 
 impl Request {
@@ -441,6 +446,8 @@ impl Wal {
         };
         let shared = Arc::new(Shared {
             pending_io: PendingIo::default(),
+            lacks_space: AtomicBool::new(false),
+            watermark_result: Mutex::default(),
             state: Mutex::new(State {
                 queue: Vec::new(),
                 queued_bytes: 0,
@@ -616,6 +623,38 @@ impl Wal {
         let is_retained = (state.index.first()..state.index.next()).contains(&index);
         let location = is_retained.then(|| state.index.select(index, index + 1, 0).0.pop()).flatten();
         location.map_or(index, |location| state.index.last_in_segment(location.position.segment()))
+    }
+
+    /// Returns the lowest index whose purge frees as many segments as a purge up to `index`, or 0 if
+    /// that frees none.
+    pub fn round_down_to_segment(&self, index: u64) -> u64 {
+        let state = self.0.shared.state.lock();
+        let closed = state.segments.keys().take(state.segments.len().saturating_sub(1));
+        closed.map(|number| state.index.last_in_segment(*number)).take_while(|last| *last <= index).last().unwrap_or(0)
+    }
+
+    /// Returns the size of the segments before the active one, which a purge can free.
+    pub fn closed_segment_bytes(&self) -> u64 {
+        self.0.shared.state.lock().segments.values().rev().skip(1).map(|segment| segment.header.bytes).sum()
+    }
+
+    /// Deletes the purged files that are kept for recycling, if the disk has become too full for them.
+    pub fn trim_spares(&self) {
+        // A busy writer soon uses them up, and its queue may block the caller.
+        if self.0.shared.state.lock().queue.is_empty() {
+            // `failure` reports an error of the writer.
+            self.submit(Box::new(drop), |_| Request::TrimSpares);
+        }
+    }
+
+    /// Returns true if the writer is waiting for disk space.
+    pub fn lacks_space(&self) -> bool {
+        self.0.shared.lacks_space.load(Ordering::Relaxed)
+    }
+
+    /// Returns the outcome of the last update of the watermark, if there was one since the last call.
+    pub fn take_watermark_result(&self) -> Option<io::Result<()>> {
+        self.0.shared.watermark_result.lock().take()
     }
 
     /// Returns true if all entries from `index` on are cached, so reading them needs no I/O.

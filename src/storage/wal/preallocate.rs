@@ -23,7 +23,9 @@ use crate::storage::wal::format::SegmentHeader;
 pub(super) const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
 
 /// A purged file is recycled only if the disk has free space for this many segments.
-const RECYCLE_MIN_FREE_SEGMENTS: u64 = 8;
+const RECYCLE_MIN_FREE_SEGMENTS: u64 = 32;
+/// With free space for fewer segments, new ones are small. The flush that allows a purge needs the rest.
+const FULL_SIZE_MIN_FREE_SEGMENTS: u64 = 4;
 
 /// The settings and existing files that a [`Preallocator`] starts with.
 pub(super) struct SegmentInventory {
@@ -140,7 +142,7 @@ impl Preallocator {
             }
             // A preallocated segment may be too small for a very large entry, or use an old key.
             // The new file replaces it.
-            _ => match self.pool.create(number, self.pool.segment_bytes.max(bytes_min), key.cloned(), None) {
+            _ => match self.pool.create(number, self.pool.next_segment_bytes().max(bytes_min), key.cloned(), None) {
                 // A small segment may still fit, and be enough for the requests that free up space.
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => self
                     .pool
@@ -206,7 +208,8 @@ impl SegmentPool {
         };
         let key = self.cipher.as_ref().and_then(Cipher::current);
         let fill = zero_fill.then_some(&poll_control as &dyn Fn() -> FillControl);
-        let result = self.create(number, self.segment_bytes, key, fill).map_err(|error| self.describe_disk_full(error));
+        let result =
+            self.create(number, self.next_segment_bytes(), key, fill).map_err(|error| self.describe_disk_full(error));
         let mut state = self.state.lock();
         state.preparing = false;
         match result {
@@ -219,6 +222,18 @@ impl SegmentPool {
         }
         drop(state);
         self.changed.notify_all();
+    }
+
+    fn has_space_for(&self, segments: u64) -> bool {
+        require_free_space(&*self.disk, &self.dir, segments * self.segment_bytes).is_ok()
+    }
+
+    fn next_segment_bytes(&self) -> u64 {
+        let has_spare = !self.state.lock().spares.is_empty();
+        match has_spare || self.has_space_for(FULL_SIZE_MIN_FREE_SEGMENTS) {
+            true => self.segment_bytes,
+            false => self.segment_bytes.min(SMALL_SEGMENT_BYTES),
+        }
     }
 
     /// Adds the directory and its free space to a disk-full error.
@@ -268,7 +283,10 @@ impl SegmentPool {
 
     /// Recycles or deletes purged segments. A failure only wastes space, because recovery
     /// recognizes purged segments and removes them.
-    fn retire(&self, paths: Vec<PathBuf>) {
+    fn retire(&self, mut paths: Vec<PathBuf>) {
+        if !self.has_space_for(RECYCLE_MIN_FREE_SEGMENTS) {
+            paths.extend(self.state.lock().spares.drain(..).map(|spare| spare.path));
+        }
         for path in paths {
             if let Err(error) = self.retire_one(&path) {
                 tracing::warn!(%error, file = %path.display(), "cannot remove a purged WAL segment");
@@ -287,8 +305,7 @@ impl SegmentPool {
         let is_current = header.is_ok_and(|header| header.key == key);
         // On a small or nearly full disk, the space is worth more than the time that recycling
         // saves.
-        let has_space =
-            require_free_space(&*self.disk, &self.dir, RECYCLE_MIN_FREE_SEGMENTS * self.segment_bytes).is_ok();
+        let has_space = self.has_space_for(RECYCLE_MIN_FREE_SEGMENTS);
         let needs_spare = self.state.lock().spares.len() < self.spares_max;
         if size != self.segment_bytes || !is_current || !has_space || !needs_spare {
             self.disk.remove(path)?;

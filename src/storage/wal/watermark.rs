@@ -89,23 +89,18 @@ pub(super) struct WatermarkFile {
     path: PathBuf,
     /// `None` until the file could be opened.
     file: Option<Arc<dyn File>>,
-    has_warned: bool,
 }
 
 impl WatermarkFile {
     /// Creates a handle. The first [`WatermarkFile::advance`] opens the file.
     pub fn new(disk: Arc<dyn Disk>, path: PathBuf) -> Self {
-        Self { disk, path, file: None, has_warned: false }
+        Self { disk, path, file: None }
     }
 
     /// Records a durable position. A failure, as on a full disk, does not fail the WAL: the old
     /// content is still a lower bound, and the next call tries again.
-    pub fn advance(&mut self, watermark: Watermark) {
-        if let Err(error) = self.write(watermark)
-            && !std::mem::replace(&mut self.has_warned, true)
-        {
-            tracing::warn!(%error, file = %self.path.display(), "cannot update the WAL watermark");
-        }
+    pub fn advance(&mut self, watermark: Watermark) -> io::Result<()> {
+        self.write(watermark).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", self.path.display())))
     }
 
     fn write(&mut self, watermark: Watermark) -> io::Result<()> {

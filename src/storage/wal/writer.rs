@@ -309,6 +309,7 @@ impl Writer {
                     self.roll(0)?;
                 }
             }
+            Request::TrimSpares => self.preallocator.retire(Vec::new()),
             Request::Purge(index, id) => {
                 self.put(&Record { index: *index, ..Record::plain(Kind::Purge, id) })?;
                 self.stream.next_index = self.stream.next_index.max(index + 1);
@@ -423,7 +424,7 @@ impl Writer {
                         has_logged = true;
                     }
                 }
-                Err(error) if fs::is_transient(&error) && self.wait_for_space() => {
+                Err(error) if fs::is_transient(&error) && self.wait_to_retry() => {
                     tracing::error!(%error, "cannot open the next WAL segment; writes are blocked until that succeeds");
                 }
                 result => return result,
@@ -431,8 +432,13 @@ impl Writer {
         }
     }
 
-    /// Sleeps for one retry interval. Returns false if the WAL must fail instead of waiting.
     fn wait_for_space(&self) -> bool {
+        self.shared.lacks_space.store(true, Ordering::Relaxed);
+        self.wait_to_retry()
+    }
+
+    /// Sleeps for one retry interval. Returns false if the WAL must fail instead of waiting.
+    fn wait_to_retry(&self) -> bool {
         let mut state = self.shared.state.lock();
         // A simulation cannot wait: no task could free space while the writer blocks the only
         // thread.
@@ -538,7 +544,8 @@ impl Writer {
     fn advance_watermark(&mut self) {
         if let Some(file) = &mut self.watermark {
             let (epoch, next_index) = (self.segment.header.epoch, self.stream.next_index);
-            file.advance(Watermark { end: self.content_end, epoch, next_index });
+            let result = file.advance(Watermark { end: self.content_end, epoch, next_index });
+            *self.shared.watermark_result.lock() = Some(result);
         }
     }
 
@@ -569,6 +576,7 @@ impl Writer {
     }
 
     fn complete(&mut self) {
+        self.shared.lacks_space.store(false, Ordering::Relaxed);
         for queued in self.batch.drain(..) {
             (queued.done)(Ok(()));
         }

@@ -2,7 +2,7 @@
 //! proposed. Exceeding the quota raises the NOSPACE alarm, after which the state machine rejects
 //! writes too.
 //!
-//! A member whose free disk space is below the reserve (see `maintenance::space_alarm`) rejects
+//! A member whose disk is full (see `storage::disk_space`) rejects
 //! writes without waiting for the alarm. Shortly before that, it paces them (`storage::write_budget`).
 
 use std::sync::Arc;
@@ -69,7 +69,7 @@ impl Quota {
             return Ok(None);
         }
         let space = &self.node.storage().disk_space;
-        if space.is_low() {
+        if space.is_full() {
             return Err(state::Error::NoSpace.into());
         }
         // The rare paths are boxed, so that they do not enlarge every put's future.
@@ -87,7 +87,7 @@ impl Quota {
     /// Without a quorum, the writes in flight use up the budget, so a timeout is not a full disk.
     async fn wait_for_budget(&self, cost: u64) -> Result<WritePermit<'_>, Error> {
         let space = &self.node.storage().disk_space;
-        let permit = space.write_budget.acquire(cost, || space.is_low());
+        let permit = space.write_budget.acquire(cost, || space.is_full());
         let permit = tokio::time::timeout(self.node.request_timeout(), permit).await;
         Ok(permit.map_err(|_| raft::Error::Timeout)?.ok_or(state::Error::NoSpace)?)
     }

@@ -79,8 +79,12 @@ async fn run_member(
         reason = server.failed() => {
             let node = server.node();
             let is_corrupt = node.storage().snapshots.corruption().is_some();
-            if self_heal && (node.was_removed() || node.is_rolled_back() || is_corrupt) {
-                tracing::warn!(reason, "restarting this member, because --self-heal is set");
+            let heals = self_heal && (node.was_removed() || node.is_rolled_back() || is_corrupt);
+            if heals || node.storage().snapshots.is_superseded() {
+                match heals {
+                    true => tracing::warn!(reason, "restarting this member, because --self-heal is set"),
+                    false => tracing::warn!(reason, "restarting this member"),
+                }
                 let error = restart_process();
                 tracing::error!(%error, "cannot restart this member; exiting");
                 std::process::exit(1);

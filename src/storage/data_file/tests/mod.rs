@@ -257,3 +257,34 @@ fn only_known_errors_show_data_loss() {
     assert_eq!([Errno::IO, Errno::BADMSG, Errno::NOENT].map(is_loss), [true; 3]);
     assert_eq!([Errno::TIMEDOUT, Errno::STALE, Errno::NOTCONN, Errno::BUSY, Errno::NXIO].map(is_loss), [false; 5]);
 }
+
+fn sized_records(sizes: impl Iterator<Item = usize>) -> Records {
+    let record = |(size, main)| {
+        let value = vec![b'v'; size];
+        let record =
+            Record::put(Put { key: b"k", value: &value, create_revision: 2, mod_revision: main, version: 1, lease: 0 });
+        (Version::of(Revision { main, sub: 0 }, false, &record), record)
+    };
+    sizes.zip(2..).map(record).collect()
+}
+
+#[test]
+fn large_record_gets_its_own_block() {
+    let file = write(&DataFiles::in_memory(), &sized_records([1, 1, 10_000, 1].into_iter())).remove(0);
+    assert_eq!([0, 1, 2, 3].map(|ordinal| file.index.block_of(ordinal)), [0, 0, 1, 2]);
+}
+
+#[test]
+fn garbage_counts_by_size_after_reopening() {
+    let dir = open(&SimDisk::new(), &encrypted("a"));
+    let written = write(&dir, &sized_records([1, 1, 1, 100].into_iter())).remove(0);
+    assert_eq!(written.index.record_blocks, 1);
+    let [small, large] = [0b0001, 0b1000].map(|dead| {
+        let file = DataFile::open(&dir, *written.meta()).unwrap();
+        file.set_dead(&[dead]);
+        assert!(file.needs_weighing());
+        file.weigh_records().unwrap();
+        file.garbage_bytes()
+    });
+    assert!((95..130).contains(&(large - small)), "{small} and {large}");
+}

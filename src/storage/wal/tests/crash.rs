@@ -179,6 +179,7 @@ fn submit(wal: &Wal, request: Request, done: Completion) {
         Request::Truncate(from) => wal.truncate_after(from.checked_sub(1), done),
         Request::Purge(index, id) => wal.purge(index, id, done),
         Request::Rekey => wal.rekey(done),
+        Request::TrimSpares => wal.submit(done, |_| Request::TrimSpares),
     }
 }
 

@@ -1,0 +1,194 @@
+//! Measures a member's free disk space, paces writes by it, and frees what neither the retention task
+//! nor the flusher owns. `storage::disk_space` describes the stages.
+//!
+//! This task never waits for Raft, because Raft may be waiting for the space.
+
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::base::blocking;
+use crate::config::DiskReserve;
+use crate::persist::Storage;
+use crate::raft::Node;
+use crate::state::Eviction;
+use crate::storage::ballast;
+use crate::storage::disk_space::{POLL_INTERVAL, Reclaimable, reserve_size_bytes};
+use crate::storage::fs::Space;
+
+/// A write takes space in a data file and in the WAL, where a large entry can leave as much of its
+/// segment unused.
+const COPIES_PER_WRITE: u64 = 3;
+/// The ballast holds this many data files of the target size, but at most half of the default reserve.
+const BALLAST_FILES: u64 = 3;
+/// The ballast is kept for this long after the space has run out. A program that is filling the disk
+/// would otherwise take it too.
+const BALLAST_RELEASE_DELAY: Duration = Duration::from_secs(1);
+/// The minimum interval between allocations of the ballast.
+const BALLAST_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Stalled responses lose their compacted views at this interval, even if there is space.
+const EVICTION_INTERVAL: Duration = Duration::from_secs(600);
+/// The same interval while key rotation waits for old files to go.
+const ROTATION_EVICTION_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The monitor of a member that has a data directory.
+pub struct DiskMonitor {
+    node: Arc<Node>,
+    storage: Arc<Storage>,
+    /// The time for which the flusher has had too little space to work.
+    short_for: Duration,
+    /// The time before which no ballast is allocated.
+    allocate_at: Duration,
+    /// The time since views were last evicted.
+    since_eviction: Duration,
+    /// True if the caches have been dropped in the current shortage.
+    has_dropped_caches: bool,
+}
+
+impl DiskMonitor {
+    /// Creates the monitor and measures once, so that the alarm task never acts without a reading.
+    pub fn new(node: Arc<Node>) -> Self {
+        let monitor = Self {
+            storage: node.storage().clone(),
+            node,
+            short_for: Duration::ZERO,
+            allocate_at: Duration::ZERO,
+            since_eviction: Duration::ZERO,
+            has_dropped_caches: false,
+        };
+        monitor.measure();
+        monitor
+    }
+
+    /// Runs until the future is dropped.
+    pub async fn run(mut self) -> Infallible {
+        loop {
+            tokio::time::sleep(self.storage.state.clock.until_next(POLL_INTERVAL)).await;
+            let reclaimable = self.measure();
+            self.reclaim();
+            if let Some(bytes) = self.next_ballast_bytes(reclaimable) {
+                self.resize_ballast(bytes).await;
+            }
+        }
+    }
+
+    /// Measures the free space and refills the write budget. Every voter admits writes that all of them
+    /// store, so each takes an equal share.
+    fn measure(&self) -> Reclaimable {
+        let space = &self.storage.disk_space;
+        let ballast_bytes = ballast::allocated_bytes(self.storage.snapshots.dir());
+        let reclaimable = Reclaimable {
+            bytes: self.reclaimable_bytes(),
+            ballast_bytes,
+            reserve_bytes_min: self.wanted_ballast_bytes(ballast_bytes > 0),
+            unflushed_bytes: self.node.store().unflushed_bytes() as u64,
+        };
+        space.write_budget.refill(|| {
+            space.set_flush_bytes(self.node.store().flush_bytes_max());
+            space.poll_with(reclaimable);
+            space.writable_bytes().div_ceil(COPIES_PER_WRITE * self.node.voters().len().max(1) as u64)
+        });
+        reclaimable
+    }
+
+    fn reclaimable_bytes(&self) -> u64 {
+        let Storage { wal, flusher, snapshots, .. } = &*self.storage;
+        let store = self.node.store();
+        let live_bytes: u64 = store.files().iter().map(|file| file.live_bytes()).sum();
+        let garbage_bytes = snapshots.dir().total_bytes().saturating_sub(live_bytes);
+        let is_compacting = flusher.compacted_revision() < store.compact_revision();
+        let history_bytes = if is_compacting { store.sizes().history_bytes } else { 0 };
+        // The space that is set aside for the next flush may be far more than it needs.
+        let unflushed_bytes = store.unflushed_bytes() as u64;
+        wal.closed_segment_bytes() + garbage_bytes + history_bytes + unflushed_bytes + snapshots.spill_files().bytes()
+    }
+
+    fn reclaim(&mut self) {
+        let Storage { wal, flusher, snapshots, disk_space, .. } = &*self.storage;
+        let is_tight = disk_space.should_drop_caches() || disk_space.is_low();
+        if is_tight && !self.has_dropped_caches {
+            wal.trim_spares();
+            flusher.index().wake();
+        }
+        self.has_dropped_caches = is_tight;
+        self.since_eviction += POLL_INTERVAL;
+        let is_due = self.since_eviction >= EVICTION_INTERVAL
+            || self.since_eviction >= ROTATION_EVICTION_INTERVAL && snapshots.dir().outdated_bytes() > 0;
+        if !is_due && !disk_space.is_low() {
+            return;
+        }
+        self.since_eviction = Duration::ZERO;
+        let mut eviction = Eviction::Stalled;
+        if disk_space.must_evict_readers() {
+            eviction = Eviction::All;
+            let files = snapshots.spill_files().revoke();
+            if !files.is_empty() {
+                blocking::drop_later(files);
+            }
+        }
+        let views = self.node.store().evict_held_views(eviction);
+        if !views.is_empty() {
+            blocking::drop_later(views);
+        }
+        flusher.wake();
+    }
+
+    fn state_space(&self) -> Option<Space> {
+        let dir = self.storage.snapshots.dir();
+        dir.disk().space(dir.path()).ok().flatten()
+    }
+
+    /// Returns 0 for a store below the reserve, because deleting it could not end a shortage.
+    fn wanted_ballast_bytes(&self, has_ballast: bool) -> u64 {
+        let Some((space, manifest)) = self.state_space().zip(self.storage.snapshots.manifest()) else { return 0 };
+        let reserve_bytes = reserve_size_bytes(DiskReserve::Usual, space);
+        if manifest.file_bytes() < if has_ballast { reserve_bytes / 2 } else { reserve_bytes } {
+            return 0;
+        }
+        let file_bytes = self.storage.snapshots.dir().file_bytes() as u64;
+        (BALLAST_FILES * file_bytes).min(reserve_bytes / 2) + manifest.bytes()
+    }
+
+    /// Returns the new size of the ballast, if it must change.
+    fn next_ballast_bytes(&mut self, reclaimable: Reclaimable) -> Option<u64> {
+        let Storage { wal, flusher, snapshots, disk_space, state, .. } = &*self.storage;
+        let wanted_bytes = reclaimable.reserve_bytes_min;
+        if wanted_bytes == 0 || disk_space.is_tmpfs_low() {
+            if disk_space.is_tmpfs_low() {
+                // The ballast would take the memory again, and raise the next alarm.
+                self.allocate_at = Duration::MAX;
+            }
+            return (reclaimable.ballast_bytes > 0).then_some(0);
+        }
+        let spare_bytes = self.state_space()?.free_bytes.saturating_sub(reclaimable.unflushed_bytes);
+        let is_short = disk_space.is_low() && spare_bytes < wanted_bytes || flusher.failures().flush_lacks_space();
+        self.short_for = if is_short { self.short_for + POLL_INTERVAL } else { Duration::ZERO };
+        // The ballast is spent only on work that returns at least as much.
+        let is_worthwhile = reclaimable.bytes >= wanted_bytes;
+        if wal.lacks_space()
+            || snapshots.blocked_install().position().is_some()
+            || disk_space.is_space_requested()
+            || is_worthwhile && self.short_for >= BALLAST_RELEASE_DELAY
+        {
+            return (reclaimable.ballast_bytes > 0).then_some(0);
+        }
+        let is_space_in_use = is_short || spare_bytes < wanted_bytes || is_worthwhile && disk_space.is_low();
+        let now = state.clock.now();
+        if reclaimable.ballast_bytes >= wanted_bytes - wanted_bytes / 8 || is_space_in_use || now < self.allocate_at {
+            return None;
+        }
+        self.allocate_at = now + BALLAST_RETRY_INTERVAL;
+        Some(wanted_bytes)
+    }
+
+    /// Uses its own thread, because long jobs may occupy the blocking pool.
+    async fn resize_ballast(&self, bytes: u64) {
+        let dir = self.storage.snapshots.dir().clone();
+        let result = blocking::run_on_thread("ballast", move || ballast::resize(&dir, bytes)).await;
+        match result.unwrap_or_else(|| Err(io::Error::other("the ballast thread panicked"))) {
+            Ok(()) => tracing::debug!(bytes, "resized the ballast file"),
+            Err(error) => tracing::warn!(%error, bytes, "cannot resize the ballast file"),
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! The ballast: a file without content that holds a part of the disk reserve, where another program
+//! cannot take it. Freeing space needs a flush, a manifest and the copy of a data file, so a
+//! completely full disk could not recover without it. `maintenance::disk_monitor` sets its size.
+
+use std::io;
+use std::path::PathBuf;
+
+use super::data_file::{DataFiles, with_path};
+use super::fs::{OpenMode, parent_of};
+
+fn path(dir: &DataFiles) -> PathBuf {
+    parent_of(dir.path()).join("ballast")
+}
+
+/// Returns the space that the ballast beside `dir` takes. One that cannot be inspected counts as none.
+pub fn allocated_bytes(dir: &DataFiles) -> u64 {
+    dir.disk().stat(&path(dir)).ok().flatten().map_or(0, |stat| stat.allocated_bytes)
+}
+
+/// Allocates the ballast, or deletes it if `bytes` is 0. Blocks.
+///
+/// # Errors
+/// Fails on an I/O error.
+pub fn resize(dir: &DataFiles, bytes: u64) -> io::Result<()> {
+    let _guard = dir.enter()?;
+    let path = path(dir);
+    let result = match bytes {
+        0 => dir.disk().remove(&path),
+        _ => dir.disk().open(&path, OpenMode::Create).and_then(|file| file.preallocate(bytes)),
+    };
+    // Some file systems reuse freed blocks only after a sync.
+    result.and_then(|()| dir.disk().sync_dir(parent_of(&path))).map_err(|error| with_path(&path, error))
+}

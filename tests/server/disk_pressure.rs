@@ -1,0 +1,151 @@
+//! Tests of members whose disk is mostly full, completely full or unwritable.
+
+use std::fs;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use kelson::proto::etcdserverpb as pb;
+use rustix::process::Signal;
+
+use crate::common::{delete, put, range, until};
+use crate::namespaces::can_mount;
+use crate::processes::{self, Member};
+
+const VALUE_BYTES: usize = 128 << 10;
+/// This many values fill 70% of a disk.
+const KEYS: usize = 358;
+
+/// Returns a member whose data is on a file system of 64 MiB.
+fn on_small_disk(dir: &Path, name: &str) -> Member {
+    let mount_point = dir.join(format!("small-{name}"));
+    fs::create_dir(&mount_point).unwrap();
+    let mut member = Member::new(dir, name);
+    member.data = mount_point.join("data");
+    member.mounts =
+        Some(format!("mount -t tmpfs -o size=64m none '{0}' && echo $$ > '{0}.pid'", mount_point.display()));
+    member
+}
+
+/// Returns the data directory of a running member, which is in another mount namespace.
+fn mounted_data(member: &Member) -> PathBuf {
+    let pid = fs::read_to_string(member.data.parent().unwrap().with_extension("pid")).unwrap();
+    format!("/proc/{}/root{}", pid.trim(), member.data.display()).into()
+}
+
+/// Writes a new value. The keys alternate between the prefixes `0` and `1`.
+async fn try_write(member: &Member, number: usize) -> Result<(), tonic::Status> {
+    let mut value = vec![0; VALUE_BYTES];
+    getrandom::fill(&mut value).unwrap();
+    let request = pb::PutRequest { value: value.into(), ..put(&format!("{}/{number}", number % 2), "") };
+    member.client().kv(0).put(request).await.map(drop)
+}
+
+async fn write(member: &Member, numbers: std::ops::Range<usize>) {
+    for number in numbers {
+        until("a write succeeds", async || try_write(member, number).await.is_ok()).await;
+    }
+}
+
+async fn compact(member: &Member) {
+    let mut kv = member.client().kv(0);
+    let revision = kv.range(range("none", "")).await.unwrap().into_inner().header.unwrap().revision;
+    kv.compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
+}
+
+async fn count(member: &Member) -> Option<usize> {
+    let request = pb::RangeRequest { count_only: true, ..range("0", "2") };
+    Some(member.client().kv(0).range(request).await.ok()?.into_inner().count as usize)
+}
+
+#[tokio::test]
+async fn wal_for_backups_and_garbage_raise_no_alarm() {
+    if !can_mount() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let mut member =
+        on_small_disk(dir.path(), "m").with(&[format!("--backup-dir={}", dir.path().join("backups").display())]);
+    member.start("", "new");
+    member.ready().await;
+    write(&member, 0..KEYS).await;
+    for first in (0..KEYS - 3).step_by(12) {
+        write(&member, first..first + 3).await;
+        compact(&member).await;
+    }
+    assert!(!member.log().contains("raising alarm"), "{}", member.log());
+}
+
+/// Half of each data file stays live, so no file can be deleted before another has been written.
+#[tokio::test]
+async fn completely_full_disk_recovers_after_a_delete_and_a_compaction() {
+    if !can_mount() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = on_small_disk(dir.path(), "m");
+    member.start("", "new");
+    member.ready().await;
+    write(&member, 0..20).await;
+    let index = mounted_data(&member).join("member/state/index");
+    until("the index exists", async || index.exists()).await;
+    write(&member, 20..KEYS).await;
+    let mut filler = fs::File::create(mounted_data(&member).with_file_name("filler")).unwrap();
+    let mut fill = || io::copy(&mut io::repeat(1).take(64 << 20), &mut filler).unwrap_err().kind();
+    let mut written = KEYS;
+    // The other program also takes the space that the member frees by itself.
+    while fill() == io::ErrorKind::StorageFull && try_write(&member, written).await.is_ok() {
+        written += 1;
+    }
+    until("the alarm is raised", async || member.log().contains("raising alarm")).await;
+    until("the index is deleted", async || !index.exists()).await;
+    assert_eq!(fill(), io::ErrorKind::StorageFull);
+
+    until("the delete succeeds", async || member.client().kv(0).delete_range(delete("1", "2")).await.is_ok()).await;
+    compact(&member).await;
+    write(&member, 0..20).await;
+    assert!(count(&member).await >= Some(KEYS / 2 + 10));
+}
+
+#[tokio::test]
+async fn lagging_follower_returns_without_space_for_a_second_copy() {
+    if !can_mount() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let mut members = ["a", "b", "c"].map(|name| on_small_disk(dir.path(), name));
+    processes::start_all(&mut members).await;
+    let place = processes::leader(&members).await;
+    let leader = &members[place];
+    let follower = &members[(place + 1) % 3];
+    write(leader, 0..KEYS / 2).await;
+    until("the follower has the first half", async || count(follower).await == Some(KEYS / 2)).await;
+    follower.signal(Signal::STOP);
+    write(leader, KEYS / 2..KEYS).await;
+    follower.signal(Signal::CONT);
+    until("the follower has everything", async || count(follower).await == Some(KEYS)).await;
+    assert!(follower.log().contains("replaced the outdated state"), "{}", follower.log());
+}
+
+#[tokio::test]
+async fn unwritable_leader_fails_its_probes_and_stops_only_if_the_fault_lasts() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut members = processes::start_three(dir.path()).await;
+    let mut sick = members.remove(processes::leader(&members).await);
+    let state = sick.data.join("member/state");
+    let moved = dir.path().join("moved");
+    let await_probes = async |status: u16| {
+        for path in ["/livez", "/readyz", "/health"] {
+            until(path, async || sick.route.http(&format!("{}{path}", sick.client_url), &[], "").await.0 == status)
+                .await;
+        }
+    };
+    fs::rename(&state, &moved).unwrap();
+    await_probes(503).await;
+    fs::rename(&moved, &state).unwrap();
+    await_probes(200).await;
+
+    fs::rename(&state, &moved).unwrap();
+    let (code, log) = sick.ended().await;
+    assert!(code == Some(1) && log.contains("cannot write its files (") && !log.contains("raising alarm"), "{log}");
+    write(&members[0], 0..1).await;
+}
