@@ -113,9 +113,7 @@ fn read_filtered(disk: &dyn Disk, dir: &Path, after: u64, keep_data: fn(&Entry) 
     let mut decoder =
         WalDecoder { dir, keep_data, crc: 0, metadata: None, wal: WalContents { after, ..WalContents::default() } };
     for (position, (_, name)) in files.iter().enumerate() {
-        let path = dir.join(name);
-        let bytes = Bytes::from(fs::read(disk, &path).map_err(io_error("read", &path))?);
-        let mut segment = Segment { path, bytes, offset: 0, is_last: position + 1 == files.len() };
+        let mut segment = Segment::open(disk, dir.join(name), position + 1 == files.len())?;
         while let Some(record) = segment.next(&mut decoder.crc)? {
             decoder.apply_record(&segment.path, record)?;
         }
@@ -198,8 +196,7 @@ impl WalDecoder<'_> {
         }
         entries.truncate(position as usize);
         let is_kept = (self.keep_data)(&entry);
-        // Copy the payload so that it does not keep the entire segment buffer alive.
-        let data = entry.data.filter(|_| is_kept).map(|data| Bytes::copy_from_slice(&data));
+        let data = entry.data.filter(|_| is_kept);
         entries.push(Entry { data, ..entry });
         Ok(())
     }

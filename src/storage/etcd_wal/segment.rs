@@ -1,13 +1,15 @@
 //! Record framing for one segment of etcd's WAL. Each record carries a running checksum of all
 //! records up to it.
 
+use std::io::{BufReader, Read};
 use std::path::PathBuf;
 
 use bytes::Bytes;
 use prost::Message;
 
 use super::message::{CRC, Record};
-use crate::storage::etcd_snapshot::Error;
+use crate::storage::etcd_snapshot::{Error, io_error};
+use crate::storage::fs::{Disk, OpenMode, Stream};
 
 /// Size of a frame's length field.
 const LENGTH_BYTES: usize = 8;
@@ -21,27 +23,42 @@ const LENGTH_BITS: u32 = 56;
 /// padding size.
 const PADDED: u64 = 0x80;
 
-/// Decodes the records of one segment.
+/// Decodes the records of one segment, one at a time, because a segment has 64 MB.
 pub struct Segment {
     pub path: PathBuf,
-    pub bytes: Bytes,
+    reader: BufReader<Stream>,
+    len: usize,
     /// Offset of the next frame.
     pub offset: usize,
     /// True for the last segment, the only one in which a torn write is tolerated.
-    pub is_last: bool,
+    is_last: bool,
 }
 
 impl Segment {
+    /// Opens the segment at `path`.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn open(disk: &dyn Disk, path: PathBuf, is_last: bool) -> Result<Self, Error> {
+        let file = disk.open(&path, OpenMode::Read).map_err(io_error("read", &path))?;
+        let len = file.len().map_err(io_error("read", &path))?;
+        Ok(Self { path, reader: BufReader::new(Stream::new(file, 0, len)), len: len as usize, offset: 0, is_last })
+    }
+
     /// Returns the next record and updates the running `crc`. Returns `None` at the end of the
-    /// segment or at a torn tail.
+    /// segment or at a torn tail, after which it must not be called again.
     ///
     /// # Errors
     /// Returns [`Error::Corrupt`] for any other invalid record.
     pub fn next(&mut self, crc: &mut u32) -> Result<Option<Record>, Error> {
-        let rest = &self.bytes[self.offset..];
-        let Some(length) = rest.first_chunk::<LENGTH_BYTES>().map(|bytes| u64::from_le_bytes(*bytes)) else {
-            return if rest.is_empty() { Ok(None) } else { self.on_truncated("truncated length field") };
-        };
+        match self.len - self.offset {
+            0 => return Ok(None),
+            1..LENGTH_BYTES => return self.on_truncated("truncated length field"),
+            _ => {}
+        }
+        let mut length = [0; LENGTH_BYTES];
+        self.reader.read_exact(&mut length).map_err(io_error("read", &self.path))?;
+        let length = u64::from_le_bytes(length);
         if length == 0 {
             return Ok(None);
         }
@@ -49,16 +66,19 @@ impl Segment {
         let padding = if length >> 63 == 1 { (length >> LENGTH_BITS) as usize % ALIGN } else { 0 };
         let start = self.offset + LENGTH_BYTES;
         let end = record_bytes.checked_add(padding).and_then(|bytes| bytes.checked_add(start));
-        let Some(end) = end.filter(|&end| end <= self.bytes.len()) else {
+        let Some(end) = end.filter(|&end| end <= self.len) else {
             return self.on_truncated("truncated record");
         };
-        let Ok(record) = Record::decode(self.bytes.slice(start..start + record_bytes)) else {
-            return self.on_invalid_record(start..end, "an invalid record");
+        let mut frame = vec![0; end - start];
+        self.reader.read_exact(&mut frame).map_err(io_error("read", &self.path))?;
+        let frame = Bytes::from(frame);
+        let Ok(record) = Record::decode(frame.slice(..record_bytes)) else {
+            return self.on_invalid_record(&frame, "an invalid record");
         };
         if record.kind != Some(CRC) {
             let computed = crc32c::crc32c_append(*crc, record.data.as_deref().unwrap_or_default());
             if record.crc.unwrap_or_default() != computed {
-                return self.on_invalid_record(start..end, "a checksum mismatch");
+                return self.on_invalid_record(&frame, "a checksum mismatch");
             }
             *crc = computed;
         }
@@ -73,14 +93,12 @@ impl Segment {
 
     /// Handles an invalid record. As in etcd, it is a torn write if it is in the last segment and
     /// one of its sectors is all zeroes. Otherwise it is corrupt.
-    fn on_invalid_record(&self, range: std::ops::Range<usize>, problem: &str) -> Result<Option<Record>, Error> {
-        let mut from = range.start;
-        while self.is_last && from < range.end {
-            let to = range.end.min((from / SECTOR_BYTES + 1) * SECTOR_BYTES);
-            if self.bytes[from..to].iter().all(|byte| *byte == 0) {
-                return Ok(None);
-            }
-            from = to;
+    fn on_invalid_record(&self, frame: &[u8], problem: &str) -> Result<Option<Record>, Error> {
+        let first_bytes = SECTOR_BYTES - (self.offset + LENGTH_BYTES) % SECTOR_BYTES;
+        let (first, rest) = frame.split_at(first_bytes.min(frame.len()));
+        let mut sectors = first.chunks(SECTOR_BYTES).chain(rest.chunks(SECTOR_BYTES));
+        if self.is_last && sectors.any(|sector| sector.iter().all(|byte| *byte == 0)) {
+            return Ok(None);
         }
         Err(self.corrupt(&format!("found {problem}")))
     }

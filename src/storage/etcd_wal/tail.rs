@@ -3,14 +3,13 @@
 
 use std::path::Path;
 
-use bytes::Bytes;
 use prost::Message;
 
 use super::message::{CRC, ENTRY, Entry, HardState, METADATA, Metadata, SNAPSHOT, STATE, Snapshot};
 use super::parse_name;
 use super::segment::Segment;
 use crate::storage::etcd_snapshot::{Error, io_error};
-use crate::storage::fs::{self, Disk};
+use crate::storage::fs::Disk;
 
 /// The end of a WAL.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -58,9 +57,8 @@ pub fn tail(disk: &dyn Disk, dir: &Path) -> Result<Tail, Error> {
 /// Fills `tail` from the file that it names, and returns the indexes of the file's snapshots.
 fn read_file(disk: &dyn Disk, dir: &Path, tail: &mut Tail, is_last: bool) -> Result<Vec<u64>, Error> {
     let path = dir.join(&tail.file);
-    let bytes = Bytes::from(fs::read(disk, &path).map_err(io_error("read", &path))?);
     let corrupt = |error: prost::DecodeError| Error::corrupt(&path, error.to_string());
-    let mut segment = Segment { path: path.clone(), bytes, offset: 0, is_last };
+    let mut segment = Segment::open(disk, path.clone(), is_last)?;
     let (mut crc, mut snapshots) = (0, Vec::new());
     while let Some(record) = segment.next(&mut crc)? {
         let data = record.data.unwrap_or_default();

@@ -82,7 +82,8 @@ fn leader_snapshot_covers_missing_entries() {
 /// Returns two segments. The second continues the CRC of the first, as in etcd.
 fn two_files() -> (Vec<u8>, Vec<u8>) {
     let first = encode_wal(&entries(1..=4));
-    let mut segment = Segment { path: DIR.into(), bytes: Bytes::from(first.clone()), offset: 0, is_last: true };
+    let disk = disk(&[(FIRST_FILE, &first)]);
+    let mut segment = Segment::open(&disk, Path::new(DIR).join(FIRST_FILE), true).unwrap();
     let mut crc = 0;
     while segment.next(&mut crc).unwrap().is_some() {}
     let mut second = Vec::new();
