@@ -143,7 +143,7 @@ impl MemoryGuard {
 
     /// Shrinks the caches while memory is tight. Those of the WAL, the index and the recent history
     /// follow [`memory_budget::cache_bytes_max`] on their own threads.
-    fn reclaim(&self, node: &Node, is_trim_due: bool) {
+    fn reclaim(&self, node: &Node, is_due: bool) {
         // Hysteresis: the caches together take about one reserve.
         let reserves = if memory_budget::is_tight() { 2 } else { 1 };
         memory_budget::set_tight(self.spare_bytes / reserves < memory_budget::RESERVE.bytes() as u64);
@@ -151,8 +151,12 @@ impl MemoryGuard {
         if !memory_budget::is_tight() {
             return;
         }
-        let views =
-            node.store().evict_held_views(if self.spare_bytes == 0 { Eviction::All } else { Eviction::Stalled });
+        let views = match self.low_polls {
+            // Only a response that has not been read for several polls counts as stalled.
+            0 if is_due => node.store().evict_held_views(Eviction::Stalled),
+            0 => Vec::new(),
+            _ => node.store().evict_held_views(Eviction::All),
+        };
         if !views.is_empty() {
             blocking::drop_later(views);
         }
@@ -160,7 +164,7 @@ impl MemoryGuard {
             memory_budget::announce_shortage();
         }
         // This thread allocates the index and the history, so only it can release what others free.
-        if is_trim_due || self.is_reclaiming() || node.store().is_unloaded() {
+        if is_due || self.is_reclaiming() || node.store().is_unloaded() {
             blocking::trim_allocator();
         }
     }
