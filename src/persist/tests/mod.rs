@@ -305,7 +305,8 @@ fn requests_without_values_read_no_file() {
         let txn = Command::Txn(pb::TxnRequest { compare: vec![compare; count], ..Default::default() });
         assert_eq!(store.apply(&txn).0, expected.apply(&txn).0);
     }
-    let values = store.view().range(&all).unwrap().kvs;
+    let view = store.view();
+    let values: Vec<_> = view.versions().map(|version| view.locate(version)).collect();
     for store in [&store, &expected] {
         apply(store, &Command::LeaseRevoke(pb::LeaseRevokeRequest { id: 2 }));
         advance(store, 4);

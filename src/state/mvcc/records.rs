@@ -138,13 +138,14 @@ impl Records {
             .map_or(Previous::Unloaded(version), |batch| Previous::Loaded(batch.record(version.sub)))
     }
 
-    /// Returns a lower bound on the number of changes in revision `main`. It omits at most one file.
-    pub fn change_count_min(&self, main: i64) -> u32 {
+    /// Estimates the number of changes in revision `main`, within a factor of two. Reads no file.
+    pub fn estimate_change_count(&self, main: i64) -> u32 {
         if let Some(batch) = self.batch(main) {
             return batch.change_count();
         }
-        let last = self.files[..self.files.partition_point(|file| file.last_revision().main <= main)].last();
-        last.map(|file| file.last_revision()).filter(|last| last.main == main).map_or(0, |last| last.sub as u32)
+        let is_stored = |revision| self.file_from(revision).is_some_and(|file| file.ordinal(revision).is_some());
+        let mut counts = (0..u32::BITS).map(|bit| 1_u32 << bit);
+        counts.find(|count| !is_stored(Revision { main, sub: (*count).into() })).unwrap_or(u32::MAX)
     }
 
     /// Returns the file that holds a flushed version.

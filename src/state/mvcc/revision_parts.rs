@@ -13,14 +13,14 @@ use crate::state::{Change, ChangeKind, Previous};
 /// The size of a part that comes from the heap. A part from a data file is one block.
 const PART_BYTES: Tunable<usize> = Tunable::small_in_simulation(4 << 10, 16);
 /// The index entries that are worth a scan however few changes the revision has.
-const SCANNED_ENTRIES_MIN: Tunable<u32> = Tunable::small_in_simulation(1 << 15, 4);
+const SCANNED_ENTRIES_MIN: Tunable<u32> = Tunable::small_in_simulation(2048, 4);
 
 impl View {
     /// Returns sub-revisions that include all changes of revision `main` to a key range. They come
     /// from the index, unless the range has so many keys that reading the whole revision is cheaper.
     pub fn sub_revisions_in(&self, main: i64, key: &[u8], range_end: &[u8]) -> Range<u32> {
         let revisions = Revision { main, sub: 0 }..Revision { main, sub: i64::MAX };
-        let mut entries_left = self.records.change_count_min(main).max(SCANNED_ENTRIES_MIN.get());
+        let mut entries_left = self.records.estimate_change_count(main).max(SCANNED_ENTRIES_MIN.get());
         let mut first = u32::MAX;
         let mut end = 0;
         // A tombstone whose older versions are compacted existed at no revision, so skip no subtree.
