@@ -81,6 +81,7 @@ impl DiskMonitor {
         let reclaimable = Reclaimable {
             bytes: self.reclaimable_bytes(),
             ballast_bytes,
+            is_flush_rejected: self.storage.flusher.failures().flush_lacks_space(),
             reserve_bytes_min: self.wanted_ballast_bytes(ballast_bytes > 0),
             unflushed_bytes: self.node.store().unflushed_bytes() as u64,
         };
@@ -122,6 +123,7 @@ impl DiskMonitor {
         let mut eviction = Eviction::Stalled;
         if disk_space.must_evict_readers() {
             eviction = Eviction::All;
+            snapshots.dir().revoke_pins();
             let files = snapshots.spill_files().revoke();
             if !files.is_empty() {
                 blocking::drop_later(files);

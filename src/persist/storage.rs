@@ -57,6 +57,13 @@ impl Storage {
         }
     }
 
+    /// Returns true if writes are waiting for the space of replaced data files that readers still use.
+    pub fn must_release_files(&self) -> bool {
+        let dir = self.snapshots.dir();
+        let current_bytes = || self.state.store.files().iter().map(|file| file.bytes()).sum::<u64>();
+        self.disk_space.must_evict_readers() && dir.total_bytes() > current_bytes() + dir.file_bytes() as u64
+    }
+
     /// Returns the current disk problems that do not stop this member from serving.
     pub fn warnings(&self) -> Vec<String> {
         [self.flusher.last_error(), self.flusher.index().last_error()].into_iter().flatten().collect()

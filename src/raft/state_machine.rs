@@ -175,7 +175,11 @@ impl StateMachine {
     async fn await_writable_disk(&self) -> io::Result<()> {
         let Some(history_limit) = self.history_bytes else { return Ok(()) };
         let failures = self.flusher.failures();
-        while failures.is_blocked() && !self.snapshots.has_stopped() {
+        // No alarm stops the writes for a learner whose disk is full.
+        let is_full_learner = || {
+            self.applier.is_learner.load(Ordering::Acquire) && failures.flush_lacks_space() && self.spare_bytes() == 0
+        };
+        while (failures.is_blocked() || is_full_learner()) && !self.snapshots.has_stopped() {
             let heap_bytes = self.applier.state.store.unflushed_bytes();
             let spare_bytes = self.applier.spare_bytes.load(Ordering::Relaxed);
             if heap_bytes < write_stall::write_stall_bytes(history_limit, heap_bytes, spare_bytes) {

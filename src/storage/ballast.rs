@@ -31,3 +31,12 @@ pub fn resize(dir: &DataFiles, bytes: u64) -> io::Result<()> {
     // Some file systems reuse freed blocks only after a sync.
     result.and_then(|()| dir.disk().sync_dir(parent_of(&path))).map_err(|error| with_path(&path, error))
 }
+
+/// Deletes the ballast if less than its size is free. For a start that must write data files. Blocks.
+///
+/// # Errors
+/// Fails on an I/O error.
+pub fn release_if_short(dir: &DataFiles) -> io::Result<()> {
+    let is_short = dir.disk().space(dir.path())?.is_some_and(|space| space.free_bytes < allocated_bytes(dir));
+    if is_short { resize(dir, 0) } else { Ok(()) }
+}

@@ -103,6 +103,8 @@ pub struct Reclaimable {
     pub reserve_bytes_min: u64,
     /// The history that must be flushed first.
     pub unflushed_bytes: u64,
+    /// True if that flush has failed for lack of space.
+    pub is_flush_rejected: bool,
 }
 
 /// The result of the last poll.
@@ -196,6 +198,10 @@ impl DiskSpace {
                     flush_bytes = reclaimable.unflushed_bytes;
                 }
                 reserve = reserve.max(reclaimable.reserve_bytes_min);
+                // The reported space does not reflect a quota or a lack of inodes.
+                if reclaimable.is_flush_rejected && free_bytes > flush_bytes.saturating_add(reserve) {
+                    free_bytes = 0;
+                }
                 free_bytes = free_bytes.saturating_add(reclaimable.ballast_bytes);
                 reading.reserve_bytes = reserve;
             }

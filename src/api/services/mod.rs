@@ -248,7 +248,8 @@ fn snapshot_source(node: &Arc<Node>) -> SnapshotSource {
         let ClientSnapshot { bytes, file, produce: fill } =
             node.storage().snapshot_file().map_err(|error| error.to_string())?;
         let fill = Box::new(move |to| fill(to).map_err(|error| error.to_string()));
-        Ok(SnapshotExport { bytes, file, fill })
+        let storage = node.storage().clone();
+        Ok(SnapshotExport { bytes, file, fill, is_evicted: Some(Box::new(move || storage.must_release_files())) })
     })
 }
 

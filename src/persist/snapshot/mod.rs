@@ -35,6 +35,7 @@ use crate::base::clock::Clock;
 use crate::base::pending_io::PendingIo;
 use crate::config::DiskReserve;
 use crate::state::{Export, Meta, Store};
+use crate::storage::ballast;
 use crate::storage::data_dir::{DataDir, remove_all};
 use crate::storage::data_file::{self, DataFile, DataFiles, Writer, invalid};
 use crate::storage::disk_space::{DiskSpace, reserve_size_bytes};
@@ -153,7 +154,7 @@ impl Snapshots {
     pub fn for_replacement(data_dir: &DataDir, compresses_encrypted: bool) -> io::Result<Self> {
         let (snapshots, _) = Self::scan_member(data_dir, compresses_encrypted)?;
         data_dir.disk().create_dir_all(snapshots.dir().path())?;
-
+        ballast::release_if_short(snapshots.dir())?;
         Ok(snapshots)
     }
 

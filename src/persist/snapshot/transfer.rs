@@ -25,7 +25,7 @@ use super::{Snapshots, StateView, bbolt};
 use crate::base::{member_scope, memory_budget};
 use crate::persist::manifest::{Manifest, StoredManifest};
 use crate::storage::data_file::format::{Framing, frame_len};
-use crate::storage::data_file::{BlockWriter, DataFile, invalid, is_data_loss};
+use crate::storage::data_file::{BlockWriter, DataFile, FilePin, invalid, is_data_loss};
 use crate::storage::disk_space::require_free_space;
 use crate::storage::etcd_snapshot::SnapshotReader;
 use crate::storage::fs::{self, File};
@@ -65,7 +65,8 @@ impl Outgoing {
         );
         let files: Vec<_> = manifest.files.iter().filter(is_sent).cloned().collect();
         let bytes = head.len() as u64 + files.iter().map(|file| file.meta().frame_bytes()).sum::<u64>();
-        let parts = std::iter::once(Ok(head.into())).chain(files.into_iter().flat_map(frames_of));
+        let frames: Vec<_> = files.iter().map(frames_of).collect();
+        let parts = std::iter::once(Ok(head.into())).chain(frames.into_iter().flatten());
         Ok(Self { bytes, parts: Box::new(parts), rest: Bytes::new() })
     }
 
@@ -102,10 +103,17 @@ impl Iterator for Outgoing {
 }
 
 /// Yields the unencrypted frames of `file`, several at a time.
-fn frames_of(file: Arc<DataFile>) -> impl Iterator<Item = io::Result<Bytes>> {
-    let (framing, mut next) = (Framing { salt: file.meta().salt, key: None }, 0);
+fn frames_of(file: &Arc<DataFile>) -> impl Iterator<Item = io::Result<Bytes>> + use<> {
+    let pin = FilePin::new(file);
+    let meta = *file.meta();
+    let framing = Framing { salt: meta.salt, key: None };
+    let mut next = 0;
     std::iter::from_fn(move || {
-        let blocks = (next < file.meta().blocks).then(|| file.read_blocks(next as usize))?;
+        let file = match (next < meta.blocks).then(|| pin.get())? {
+            Ok(file) => file,
+            Err(error) => return Some(Err(error)),
+        };
+        let blocks = file.read_blocks(next as usize);
         if blocks.as_ref().is_err_and(is_data_loss) {
             file.mark_damaged();
         }

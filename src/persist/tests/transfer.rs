@@ -202,3 +202,16 @@ fn superseded_files_go_only_for_a_snapshot_that_is_new_enough_and_fits() {
         assert_eq!(disk.exists(&own).unwrap(), !is_deleted);
     }
 }
+
+#[test]
+fn revoked_transfer_keeps_no_replaced_file() {
+    let sender = open(&SimDisk::new());
+    let store = populate(&sender);
+    let [mut prompt, mut slow] = [(); 2].map(|()| Outgoing::new(&sender.manifest().unwrap(), FORMAT, &[]).unwrap());
+    sender.dir().revoke_pins();
+    assert!(prompt.all(|chunk| chunk.is_ok()));
+    collect(&store, &sender).unwrap();
+    sender.save(&store, applied_state(3)).unwrap();
+    assert_no_leftovers(&sender);
+    assert!(slow.any(|chunk| chunk.is_err()));
+}

@@ -12,6 +12,7 @@ mod entry_blocks;
 pub mod format;
 mod garbage;
 pub mod peer_records;
+mod pin;
 mod reader;
 pub mod rebuild;
 mod repair;
@@ -26,7 +27,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -36,6 +37,7 @@ use self::cache::Cache;
 pub use self::entry_blocks::EntryBlocks;
 pub use self::format::{FileMeta, invalid};
 use self::peer_records::RecordPeers;
+pub use self::pin::FilePin;
 pub use self::reader::DataFile;
 pub use self::salvage::Salvaged;
 pub use self::writer::{BlockWriter, Writer, estimate_stored_bytes, tombstone_bytes_max};
@@ -94,6 +96,7 @@ pub struct DataFiles {
     unused: Mutex<Vec<FileMeta>>,
     /// True once a failed deletion has been logged.
     has_failed_removal: AtomicBool,
+    pins: Mutex<Vec<Weak<FilePin>>>,
     /// The data key and size of each file that has been opened or created, until it is deleted.
     keys: Mutex<BTreeMap<u64, (u64, u64)>>,
     corruption: OnceLock<String>,
@@ -187,6 +190,7 @@ impl DataFiles {
             blocks: Mutex::new(Cache::new(cache_bytes.min(CACHE_BYTES_MAX.get()))),
             handles: Mutex::new(Cache::new(open_files_max(files_max).min(OPEN_FILES_MAX.get()))),
             unused: Mutex::default(),
+            pins: Mutex::default(),
             has_failed_removal: AtomicBool::new(false),
             keys: Mutex::default(),
             corruption: OnceLock::new(),

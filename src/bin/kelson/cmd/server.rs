@@ -106,7 +106,12 @@ fn restart_process() -> io::Error {
     log_backlog::flush(log_backlog::EXIT_TIMEOUT);
     let mut args = std::env::args_os();
     match std::env::current_exe() {
-        Ok(binary) => Command::new(binary).arg0(args.next().unwrap_or_default()).args(args).exec(),
+        Ok(binary) => {
+            // Linux adds this suffix after a package upgrade has replaced the file.
+            let replaced = binary.to_str().and_then(|path| path.strip_suffix(" (deleted)"));
+            let mut command = replaced.map_or_else(|| Command::new(&binary), Command::new);
+            command.arg0(args.next().unwrap_or_default()).args(args).exec()
+        }
         Err(error) => error,
     }
 }

@@ -29,7 +29,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_stream::Stream;
 use tonic::Status;
 
-use self::spool::{CHUNK_BYTES, Chunk, Position};
+use self::spool::{CHUNK_BYTES, Chunk, EvictionCheck, Position};
 use super::Error;
 use crate::api::grpc::limits::slow_client::{Reclaimable, SLOW_CLIENT_TIMEOUT};
 use crate::base::blocking::{self, Pool, PoolError, SingleFlight, StartGuard};
@@ -68,6 +68,8 @@ pub struct SnapshotExport {
     pub file: Option<Arc<dyn File>>,
     /// Writes the database. Runs on a blocking thread.
     pub fill: FillFn,
+    /// Ends an export whose pace the clients set.
+    pub is_evicted: Option<EvictionCheck>,
 }
 
 /// Writes a database sequentially to a stream. An error message is passed on to the client.
@@ -209,12 +211,13 @@ impl SnapshotExporter {
             if let Some(flight) = flight {
                 flight.mark_started();
             }
-            let SnapshotExport { bytes, file, fill } = source().map_err(Error::Snapshot)?;
+            let SnapshotExport { bytes, file, fill, is_evicted } = source().map_err(Error::Snapshot)?;
             let file = file.filter(|_| is_spooled);
-            let spool = spool::create(file.clone());
-            Ok::<_, Error>((SharedExport { bytes, written, file, _permit: permit }, fill, spool))
+            let (mut spool, start) = spool::create(file.clone());
+            spool.is_evicted = is_evicted;
+            Ok::<_, Error>((SharedExport { bytes, written, file, _permit: permit }, fill, spool, start))
         };
-        let (export, fill, (spool, start)) = self.start_pool.run_in_task(make).await??;
+        let (export, fill, spool, start) = self.start_pool.run_in_task(make).await??;
         let write = move || {
             write_export(fill, spool, progress);
             drop(writer_permit);
@@ -351,7 +354,7 @@ mod tests {
             let fill: FillFn = Box::new(move |mut to| {
                 content.chunks(50_000).try_for_each(|chunk| to.write_all(chunk)).map_err(|error| error.to_string())
             });
-            Ok(SnapshotExport { bytes, file, fill })
+            Ok(SnapshotExport { bytes, file, fill, is_evicted: None })
         });
         (Arc::new(SnapshotExporter::new(source, timeouts)), export_count)
     }
@@ -391,7 +394,7 @@ mod tests {
     async fn shared_export_without_a_spill_file_outlasts_an_interrupted_client() {
         let source: SnapshotSource = Arc::new(|| {
             let fill: FillFn = Box::new(|mut to| to.write_all(&vec![0; 2_000_000]).map_err(|error| error.to_string()));
-            Ok(SnapshotExport { bytes: 2_000_000, file: None, fill })
+            Ok(SnapshotExport { bytes: 2_000_000, file: None, fill, is_evicted: None })
         });
         let exporter = Arc::new(SnapshotExporter::new(source, Timeouts::default()));
         let download = |messages_max| {

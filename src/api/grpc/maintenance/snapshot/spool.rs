@@ -26,6 +26,11 @@ const BYTES_PER_SECOND_MIN: f64 = (64 << 20) as f64;
 /// Bytes spilled without paced writeback. They are usually read and deleted before the page cache
 /// writes them to disk.
 const CACHED_BYTES_MAX: u64 = 256 << 20;
+/// The interval at which a writer that waits for its reader checks for its eviction.
+const EVICTION_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Returns true if the data files of an export must be released.
+pub type EvictionCheck = Box<dyn Fn() -> bool + Send>;
 
 /// Link to the next in-memory chunk, set when that chunk is written. A chunk is freed once all
 /// readers have passed it.
@@ -69,6 +74,7 @@ pub struct Writer {
     recycle: SyncSender<Vec<u8>>,
     /// Measures the time since the writer was created.
     clock: Clock,
+    pub is_evicted: Option<EvictionCheck>,
 }
 
 /// A reader's position in the spool.
@@ -99,8 +105,17 @@ pub fn create(file: Option<Arc<dyn File>>) -> (Writer, Position) {
     let (recycle, free) = sync_channel(chunks);
     (0..chunks).for_each(|_| drop(recycle.try_send(Vec::new())));
     let (link, clock) = (Link::default(), Clock::system());
-    let writer =
-        Writer { file, file_bytes: 0, bytes: 0, current: Vec::new(), tail: link.clone(), free, recycle, clock };
+    let writer = Writer {
+        file,
+        file_bytes: 0,
+        bytes: 0,
+        current: Vec::new(),
+        tail: link.clone(),
+        free,
+        recycle,
+        clock,
+        is_evicted: None,
+    };
     (writer, Position { offset: 0, file_offset: 0, link })
 }
 
@@ -123,6 +138,16 @@ impl Writer {
         Ok(accepted)
     }
 
+    /// A reader that is dropped returns its buffers too.
+    fn wait_for_buffer(&self) -> io::Result<Vec<u8>> {
+        while !self.is_evicted.as_ref().is_some_and(|is_evicted| is_evicted()) {
+            if let Ok(buffer) = self.free.recv_timeout(EVICTION_POLL_INTERVAL) {
+                return Ok(buffer);
+            }
+        }
+        Err(io::Error::other("the member needed the disk space of this download; request the snapshot again"))
+    }
+
     /// Publishes the current chunk. Nothing may be appended after a short chunk. May block.
     ///
     /// # Errors
@@ -137,8 +162,7 @@ impl Writer {
         let timeout = if cfg!(feature = "simulation") { Duration::ZERO } else { timeout };
         let free = match &self.file {
             Some(file) => self.free.recv_timeout(timeout).map_err(|_| file),
-            // A reader that is dropped returns its buffers too.
-            None => Ok(self.free.recv().expect("the writer holds a sender")),
+            None => Ok(self.wait_for_buffer()?),
         };
         match free {
             Ok(free) => {
