@@ -119,8 +119,7 @@ fn guard_is_idempotent_and_not_read_as_a_segment() {
     write_guard(&disk, Path::new(DIR)).unwrap();
     write_guard(&disk, Path::new(DIR)).unwrap();
     assert_eq!(read(&disk, Path::new(DIR), 1).unwrap().entries.len(), 2);
-    let bytes = fs::read(&disk, &Path::new(DIR).join(GUARD_FILE)).unwrap();
-    let mut guard = Segment { path: DIR.into(), bytes: bytes.into(), offset: 0, is_last: true };
+    let mut guard = Segment::open(&disk, Path::new(DIR).join(GUARD_FILE), true).unwrap();
     assert!(
         guard.next(&mut 0).unwrap_err().to_string().contains("checksum"),
         "etcd must see the guard as corruption, not as a torn tail"
