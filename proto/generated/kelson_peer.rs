@@ -170,6 +170,8 @@ pub struct RecordsResponse {
     pub compact_revision: i64,
     #[prost(message, optional, tag = "5")]
     pub lineage: ::core::option::Option<Lineage>,
+    #[prost(bool, tag = "6")]
+    pub is_compaction_done: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConfirmRequest {

@@ -29,7 +29,7 @@ use record_buf::RecordBuf;
 pub use codec::Codec;
 pub use record_fields::{HasRecords, RecordField};
 pub use record_loader::{load_records, unreadable_status};
-pub use record_ref::{RecordRef, RecordSource};
+pub use record_ref::{RecordRef, RecordSource, must_read};
 pub use version::{Revision, Version, take_varint};
 
 /// etcd's package `mvccpb`; its `KeyValue` is [`Record`].

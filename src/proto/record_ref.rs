@@ -15,7 +15,8 @@ pub trait RecordSource: Send + Sync {
     /// Returns the record of `version`. Blocks.
     ///
     /// # Errors
-    /// Fails if the record is unreadable or corrupt. The source has then told its member to stop.
+    /// Fails if the record is unreadable and no peer supplies it, with [`io::ErrorKind::Interrupted`]
+    /// if one may later. The source has told its member to stop if the record is lost.
     fn read(&self, version: &Version) -> io::Result<Record>;
 }
 
@@ -65,9 +66,21 @@ impl RecordRef {
         }
     }
 
-    /// Like [`RecordRef::load`], for a caller that has no correct result without the record. A failure
-    /// is [fatal](member_scope::fatal).
+    /// Like [`RecordRef::load`], for a caller that has no correct result without the record. See
+    /// [`must_read`].
     pub fn must_load(&self) -> Record {
-        self.load().unwrap_or_else(|error| member_scope::fatal(&error.to_string()))
+        must_read(|| self.load())
+    }
+}
+
+/// Repeats `read` while a corrupt record awaits a peer; the source paces the attempts. Any other
+/// failure is [fatal](member_scope::fatal).
+pub fn must_read<T>(mut read: impl FnMut() -> io::Result<T>) -> T {
+    loop {
+        match read() {
+            Ok(found) => return found,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => member_scope::fatal(&error.to_string()),
+        }
     }
 }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::range_index::KeyRange;
-use crate::base::{blocking, member_scope};
+use crate::base::blocking;
 use crate::proto::{Record, Version};
 use crate::state::store::hold::Hold;
 use crate::state::{Change, Store, View};
@@ -66,8 +66,8 @@ impl HeldRevision for StoreRevision {
     }
 
     fn read_part(&self, subs: Range<u32>, needs_previous: bool) -> Option<Vec<(u32, Change)>> {
-        let part = self.view()?.read_part(self.main, subs, needs_previous);
-        Some(part.unwrap_or_else(|error| member_scope::fatal(&error.to_string())))
+        let view = self.view()?;
+        Some(crate::proto::must_read(|| view.read_part(self.main, subs.clone(), needs_previous)))
     }
 
     fn read_previous(&self, key: &[u8], version: Version) -> Option<Record> {

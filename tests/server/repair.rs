@@ -120,6 +120,16 @@ async fn running_members_repair_what_a_collection_an_apply_and_a_read_find() {
 async fn members_that_cannot_start_serve_each_other_but_no_other_caller() {
     let dir = tempfile::tempdir().unwrap();
     let mut members = start_filled(dir.path(), true).await;
+    // With a dead record in each file, no checksum proves that a rebuilt one is complete.
+    for file in 0..FILES {
+        supersede(&members, file * KEYS_PER_FILE + 5).await;
+    }
+    let revision = format!(r#""compact-revision":{},"#, 1 + 2 * FILES);
+    let is_last_compaction = |line: &str| line.contains("finished scheduled compaction") && line.contains(&revision);
+    for member in &members {
+        let is_done = async || member.log().lines().any(is_last_compaction);
+        until("the compaction is done", is_done).await;
+    }
     let mut headers = Vec::new();
     for member in &mut members {
         let status = member.client().maintenance(0).status(pb::StatusRequest::default()).await.unwrap();

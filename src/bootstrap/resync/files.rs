@@ -22,7 +22,7 @@ use crate::proto::peer::Envelope;
 use crate::raft::resync::ResyncClient;
 use crate::raft::resync::records::is_applied;
 use crate::state::Meta;
-use crate::storage::data_file::peer_records::{RecordRun, Unfetched, first_success};
+use crate::storage::data_file::peer_records::{Compaction, RecordRun, Unfetched, first_success};
 use crate::storage::data_file::rebuild::{NamedFile, RunSource};
 use crate::storage::data_file::{DataFile, is_data_loss};
 
@@ -33,7 +33,7 @@ pub(super) struct FileRepair {
     /// The other members in the manifest, with their peer URLs.
     pub members: Vec<(u64, Vec<String>)>,
     revision: i64,
-    compact_revision: i64,
+    compaction: Compaction,
     /// The manifest on the disk.
     committed: Mutex<Arc<StoredManifest>>,
     /// In revision order.
@@ -74,14 +74,15 @@ impl FileRepair {
             newer_bytes += described.meta.frame_bytes();
         }
         damaged.reverse();
+        let compaction = Compaction { revision: compact_revision, is_done: stored.is_compaction_done };
         let committed = Mutex::new(Arc::new(stored));
-        let repair = Self { snapshots, client, members, revision, compact_revision, committed, damaged };
+        let repair = Self { snapshots, client, members, revision, compaction, committed, damaged };
         Ok((!repair.damaged.is_empty()).then(|| Arc::new(repair)))
     }
 
     /// Returns a prefix of `range` for a peer, or `None` if this member has none yet. Blocks.
     pub fn serve(&self, range: Range<Revision>) -> io::Result<Option<RecordRun>> {
-        let mut run = RecordRun { compact_revision: self.compact_revision, ..RecordRun::new(range) };
+        let mut run = RecordRun { compaction: self.compaction, ..RecordRun::new(range) };
         if run.range.is_empty() {
             return Ok(Some(run));
         }
@@ -104,6 +105,8 @@ impl FileRepair {
         .await;
         let repair = self.clone();
         let rebuild = blocking::spawn(move || {
+            // An interrupted transfer may have taken the free space.
+            repair.snapshots.dir().remove_unused();
             let result = repair.rebuild_files(&contacts);
             repair.snapshots.dir().remove_unused();
             result
@@ -127,7 +130,7 @@ impl FileRepair {
         for damage in &self.damaged {
             let Some(pos) = stored.files.iter().position(|file| file.meta.number == damage.number) else { continue };
             let file = named(&self.snapshots, &stored.files[pos]);
-            let rebuilt = match file.rebuild(self.bounds(&stored.files, pos)?, self.compact_revision, &sources) {
+            let rebuilt = match file.rebuild(self.bounds(&stored.files, pos)?, self.compaction, &sources) {
                 // The running member waits for its peers, and learns of their compactions.
                 Err(error) if damage.can_wait && Unfetched::of(&error) > Some(Unfetched::Lacking) => {
                     self.snapshots.dir().remove_unused();
@@ -172,7 +175,7 @@ impl FileRepair {
     /// Checks that a peer has the same keys at the compacted revision, and the same history since.
     fn compare_hashes(&self, stored: &StoredManifest, contacts: &[Contact]) -> io::Result<()> {
         let store = Manifest::open(self.snapshots.dir(), stored.clone())?.load()?.store;
-        for revision in [self.compact_revision, self.revision].into_iter().filter(|revision| *revision > 0) {
+        for revision in [self.compaction.revision, self.revision].into_iter().filter(|revision| *revision > 0) {
             let own = store.hash_kv(revision).map_err(|_| Unfetched::Lacking)?;
             first_success(contacts.iter().map(|(urls, to)| {
                 let to = (*to)?;

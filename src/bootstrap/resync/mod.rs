@@ -12,6 +12,7 @@ pub mod superseded;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use self::files::FileRepair;
@@ -83,20 +84,22 @@ pub async fn resync_state(
         }
         None => None,
     };
-    let repairing =
-        repair_state(files.clone(), &peers, &reason, &snapshots, |urls| fetcher.fetch(urls, index, &snapshots));
+    let repairing = repair_state(files.clone(), &peers, &reason, &snapshots, &fetcher, index);
     responder::serve_during(config, transports, &fetcher, files, repairing).await
 }
 
-/// Retries until `files` are repaired, or `fetch` has returned a peer's snapshot.
-async fn repair_state<F: Future<Output = io::Result<Arc<Manifest>>>>(
+/// Retries until `files` are repaired, or a peer has sent a snapshot with entry `index`.
+async fn repair_state(
     mut files: Option<Arc<FileRepair>>,
     peers: &[Vec<String>],
     reason: &str,
     snapshots: &Snapshots,
-    fetch: impl Fn(Vec<String>) -> F,
+    fetcher: &ResyncClient,
+    mut index: u64,
 ) -> Result<(), Error> {
     let mut cause = String::new();
+    let lacks_space = &AtomicBool::new(false);
+    let mut is_superseded = false;
     for attempt in 0..ATTEMPTS {
         if let Some(repair) = &files {
             let Err(error) = repair.attempt(peers).await else { return Ok(()) };
@@ -114,6 +117,11 @@ async fn repair_state<F: Future<Output = io::Result<Arc<Manifest>>>>(
             }
         }
         if files.is_none() || attempt >= RECORD_ATTEMPTS {
+            let fetch = move |urls| async move {
+                fetcher.fetch(urls, index, snapshots).await.inspect_err(|error| {
+                    lacks_space.fetch_or(error.kind() == io::ErrorKind::StorageFull, Ordering::Relaxed);
+                })
+            };
             match try_each(peers, &fetch).await {
                 Ok((from, manifest)) => {
                     commit(snapshots, manifest).await?;
@@ -122,6 +130,17 @@ async fn repair_state<F: Future<Output = io::Result<Arc<Manifest>>>>(
                 }
                 Err(error) => cause = error,
             }
+        }
+        // The barrier proves that a quorum has the state without this member, so the snapshot may
+        // take the space of the local files.
+        if lacks_space.load(Ordering::Relaxed)
+            && !is_superseded
+            && let Ok((_, barrier)) = try_each(peers, &|urls| fetcher.barrier(urls)).await
+        {
+            index = index.max(barrier);
+            snapshots.supersede_files(index)?;
+            is_superseded = true;
+            files = None;
         }
         pause(attempt, reason, &cause).await;
     }

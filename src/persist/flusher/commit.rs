@@ -72,6 +72,7 @@ impl PendingCommit {
         let applied_state = apply_lock.clone();
         let meta = live.store.meta();
         let unflushed = live.store.unflushed();
+        let is_compaction_done = live.store.is_compaction_done();
         drop(apply_lock);
         if applied_state.log_id.is_some() {
             live.writes.catch_up(&live.store);
@@ -81,7 +82,9 @@ impl PendingCommit {
                 if self.replaced_bytes > 0 { 0 } else { context.dir().file_bytes() as u64 / RETAINED_DIVISOR };
             let files = flush(&live.store, &unflushed, context.dir(), heap_bytes)?;
             let flushed = live.clock.now();
-            snapshots.commit(Arc::new(Manifest::new(applied_state, &meta, files)))?;
+            let mut manifest = Manifest::new(applied_state, &meta, files);
+            manifest.stored.is_compaction_done = is_compaction_done;
+            snapshots.commit(Arc::new(manifest))?;
             live.metrics.disk.backend_commit_seconds.observe(live.since(flushed).as_secs_f64());
             live.metrics.disk.snap_save_seconds.observe(live.since(started).as_secs_f64());
         }

@@ -38,6 +38,10 @@ pub struct StoredManifest {
     /// The incarnation of the member that wrote it, if known. See `storage::data_dir::pairing`.
     #[prost(fixed64, optional, tag = "5")]
     pub incarnation: Option<u64>,
+    /// True if the bitmaps are known to cover the whole of the last compaction. Only a repair uses
+    /// this hint, which earlier releases ignore.
+    #[prost(bool, tag = "6")]
+    pub is_compaction_done: bool,
 }
 
 /// One data file of a manifest.

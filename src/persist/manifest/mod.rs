@@ -34,6 +34,7 @@ impl Manifest {
         let stored = StoredManifest {
             sequence: 0,
             incarnation: None,
+            is_compaction_done: false,
             applied_state: applied_state.encode().into(),
             meta: meta.encode(),
             files: files.iter().map(|file| StoredFile { meta: *file.meta(), dead: file.dead().into() }).collect(),

@@ -73,6 +73,9 @@ impl Snapshots {
     /// which may be open. The caller must have shown that such a snapshot makes them redundant.
     pub fn supersede_files(&self, index: u64) -> io::Result<()> {
         let dir = self.dir();
+        // A resumed transfer must not rely on files that it is about to delete.
+        self.0.inbox.received.lock().clear();
+        dir.remove_unused();
         let mut files = SupersededFiles { index, numbers: Vec::new(), bytes: 0 };
         for name in dir.list()? {
             if let Some(number) = number_of(&name) {

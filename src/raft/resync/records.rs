@@ -19,11 +19,15 @@ use crate::raft::Node;
 use crate::raft::error::Error;
 use crate::raft::transport::{self, CallError, Peer, call_once};
 use crate::storage::data_file::DataFiles;
-use crate::storage::data_file::peer_records::{Fetched, RecordPeers, RecordRun, Unfetched, first_success, range_of};
+use crate::storage::data_file::peer_records::{
+    Compaction, Fetched, RecordPeers, RecordRun, Unfetched, first_success, range_of,
+};
 
 /// Allows for a large record on a slow link. An empty request with a short timeout comes first, so
 /// that a hung peer does not cost this much.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Only a caller that has locked the store itself waits this long for it.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl RecordsRequest {
     fn new(envelope: Option<Envelope>, Range { start, end }: Range<Revision>) -> Self {
@@ -36,13 +40,24 @@ impl RecordsRequest {
     }
 }
 
-fn response_of(RecordRun { range, items, compact_revision }: RecordRun, lineage: Option<Lineage>) -> RecordsResponse {
-    RecordsResponse { items: items.into(), end_main: range.end.main, end_sub: range.end.sub, compact_revision, lineage }
+fn response_of(RecordRun { range, items, compaction }: RecordRun, lineage: Option<Lineage>) -> RecordsResponse {
+    RecordsResponse {
+        items: items.into(),
+        end_main: range.end.main,
+        end_sub: range.end.sub,
+        compact_revision: compaction.revision,
+        lineage,
+        is_compaction_done: compaction.is_done,
+    }
 }
 
 fn run_of(requested: &Range<Revision>, response: RecordsResponse) -> RecordRun {
     let end = requested.end.min(Revision { main: response.end_main, sub: response.end_sub });
-    RecordRun { range: requested.start..end, items: response.items.into(), compact_revision: response.compact_revision }
+    RecordRun {
+        range: requested.start..end,
+        items: response.items.into(),
+        compaction: Compaction { revision: response.compact_revision, is_done: response.is_compaction_done },
+    }
 }
 
 impl From<CallError> for Unfetched {
@@ -87,7 +102,7 @@ impl Node {
         let read = self.resync_limits.record_reads.run(move || {
             files.iter().try_for_each(|file| file.serve(&mut run))?;
             // Read last, so that it accounts for every record that was found dead.
-            run.compact_revision = store.compact_revision();
+            run.compaction.revision = store.compact_revision();
             Ok(run)
         });
         let run = read.await.map_err(|_| Error::TooManyRequests)?.map_err(to_fatal)?;
@@ -140,8 +155,11 @@ impl RecordPeers for RecordFetcher {
             return Err(Unfetched::Offline);
         }
         peers.sort_by_cached_key(|peer| peer.time_since_response().unwrap_or(Duration::MAX));
-        let view = node.store().view();
+        let (view, is_unloaded) = node.store().try_view(LOCK_TIMEOUT).ok_or(Unfetched::Offline)?;
         drop(node);
+        if is_unloaded {
+            return Err(Unfetched::Unavailable);
+        }
         let verify = |version: &Version, record: &Record| match view.indexed_version(record.key(), version.revision()) {
             Some(indexed) if indexed == *version => Ok(()),
             // The caller has an older view.

@@ -25,6 +25,12 @@ pub struct CompactSlice {
 }
 
 impl Store {
+    /// Returns true if the store has been compacted, and no slice is left to run.
+    pub fn is_compaction_done(&self) -> bool {
+        let completed_revision = self.writer.lock().completed_revision;
+        (1..=completed_revision).contains(&self.compact_revision())
+    }
+
     /// Runs one slice of physical compaction, visiting about `keys_max` keys.
     /// Drops nothing newer than `up_to`,  which must
     /// never decrease.

@@ -203,6 +203,12 @@ impl Store {
         view
     }
 
+    /// Like [`Store::view`], for a caller that may itself hold the store's lock. Returns `None` after
+    /// `timeout`. The view has no keys while they are [unloaded](unload), which the flag reports.
+    pub fn try_view(&self, timeout: std::time::Duration) -> Option<(View, bool)> {
+        self.data.try_read_for(timeout).map(|data| (data.view(), data.is_unloaded))
+    }
+
     /// Returns the current revision.
     pub fn revision(&self) -> i64 {
         self.data.read().revision
@@ -257,8 +263,7 @@ impl Store {
         if after.saturating_add(1) < view.compact_revision {
             return Err(CompactedAt(view.compact_revision));
         }
-        Ok(history::read(&view, after, limits, needs_previous)
-            .unwrap_or_else(|error| member_scope::fatal(&error.to_string())))
+        Ok(crate::proto::must_read(|| history::read(&view, after, limits, needs_previous)))
     }
 
     /// Returns the key count and logical size.

@@ -66,14 +66,30 @@ pub struct RecordRun {
     pub range: Range<Revision>,
     /// The encoded records.
     pub items: Vec<u8>,
-    /// The member's compacted revision. No later record is dead.
-    pub compact_revision: i64,
+    /// The member's last compaction.
+    pub compaction: Compaction,
+}
+
+/// The progress of a member's last compaction.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub struct Compaction {
+    /// The compacted revision. No later record is dead.
+    pub revision: i64,
+    /// True if it is known to have dropped all its records.
+    pub is_done: bool,
+}
+
+impl Compaction {
+    /// Returns true if two members have the same live records from the main revision `first` on.
+    pub(super) fn agrees_from(self, other: Self, first: i64) -> bool {
+        first > self.revision.max(other.revision) || self.is_done && self == other
+    }
 }
 
 impl RecordRun {
     /// Creates a run without records.
     pub fn new(range: Range<Revision>) -> Self {
-        Self { range, items: Vec::new(), compact_revision: 0 }
+        Self { range, items: Vec::new(), compaction: Compaction::default() }
     }
 
     /// Appends a record if it is in the range.
@@ -111,7 +127,7 @@ impl RecordRun {
         let mut records = self.records()?.into_iter();
         let mut found = wanted.iter().map(|revision| match records.find(|(other, _)| other.revision() == *revision) {
             Some((version, record)) => verify(&version, &record).map(|()| (version, record)),
-            None if self.range.contains(revision) && revision.main <= self.compact_revision => {
+            None if self.range.contains(revision) && revision.main <= self.compaction.revision => {
                 Err(Unfetched::Compacted)
             }
             None => Err(Unfetched::Lacking),

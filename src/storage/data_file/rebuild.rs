@@ -5,7 +5,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::peer_records::{RecordRun, Unfetched, WANTED_MAX, first_success, main_range, range_of};
+use super::peer_records::{Compaction, RecordRun, Unfetched, WANTED_MAX, first_success, main_range, range_of};
 use super::{DataFile, DataFiles, FileMeta, Salvaged, Writer};
 use crate::proto::{Record, Revision, Version};
 
@@ -16,8 +16,8 @@ pub type RunSource<'a> = Box<dyn Fn(Range<Revision>) -> Result<RecordRun, Unfetc
 pub struct Rebuilt {
     /// The new files, which are not committed.
     pub files: Vec<Arc<DataFile>>,
-    /// True if the file has lost even the list of some records, at revisions that this member or
-    /// the peer has compacted. The two may then have dropped different ones.
+    /// True if the file has lost even the list of some records, and the peer's compaction may
+    /// have dropped other ones than this member's.
     pub needs_check: bool,
 }
 
@@ -68,18 +68,18 @@ impl NamedFile<'_> {
         })
     }
 
-    /// Writes the live records within `bounds` to new files. `compact_revision` is the manifest's.
+    /// Writes the live records within `bounds` to new files. `compaction` is the manifest's.
     /// Fails with [`Unfetched`] if no peer supplies a lost record.
     pub fn rebuild(
         self,
         bounds: Range<Revision>,
-        compact_revision: i64,
+        compaction: Compaction,
         peers: &[RunSource<'_>],
     ) -> io::Result<Rebuilt> {
         let mut builder = Builder {
             writer: Writer::new(self.dir),
             peers,
-            compact_revision,
+            compaction,
             remaining: bounds,
             lost: Vec::new(),
             unknown: None,
@@ -105,7 +105,7 @@ impl NamedFile<'_> {
 struct Builder<'a> {
     writer: Writer,
     peers: &'a [RunSource<'a>],
-    compact_revision: i64,
+    compaction: Compaction,
     /// The revisions that may still be written.
     remaining: Range<Revision>,
     /// The next records, whose entries are intact.
@@ -172,7 +172,7 @@ impl Builder<'_> {
                 let run = ask(range.clone())?;
                 if run.range.is_empty() { Err(Unfetched::Lacking) } else { Ok((run.records()?, run)) }
             }))?;
-            self.needs_check |= range.start.main <= run.compact_revision.max(self.compact_revision);
+            self.needs_check |= !self.compaction.agrees_from(run.compaction, range.start.main);
             self.write(&records)?;
             range.start = run.range.end;
         }

@@ -6,7 +6,7 @@
 //! | Without a copy, because | A read | A rewrite |
 //! |---|---|---|
 //! | no peer has one | stops the member | stops the member |
-//! | a peer is unavailable | waits | is postponed |
+//! | a peer is unavailable | fails; an apply or a watch repeats it | is postponed |
 //! | the peers have compacted it | fails | is postponed until this member has too |
 //! | the member is starting or stopping | stops the member | is postponed |
 
@@ -22,7 +22,9 @@ use super::{DataFile, Writer, is_data_loss};
 use crate::proto::{Record, Revision, Version};
 
 /// The delay before a read asks unavailable peers again.
-const RETRY_DELAY: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// A read gives up soon, because other clients need its thread.
+const READ_ATTEMPTS: u32 = 2;
 
 impl DataFile {
     fn fetch(&self, wanted: &[Revision]) -> Fetched {
@@ -52,7 +54,7 @@ impl DataFile {
         }
         let end = self.index.ordinals(self.index.block_of(ordinal)).end;
         let wanted: Vec<_> = (ordinal..end).map(|ordinal| self.index.revision(ordinal)).collect();
-        loop {
+        for _ in 0..READ_ATTEMPTS {
             match self.fetch(&wanted) {
                 Ok(records) => return Ok(records),
                 Err(Unfetched::Unavailable) => std::thread::sleep(RETRY_DELAY),
@@ -64,6 +66,7 @@ impl DataFile {
                 Err(Unfetched::Lacking | Unfetched::Offline) => return Err(self.give_up(error)),
             }
         }
+        Err(Unfetched::Unavailable.into())
     }
 
     /// Like [`DataFile::read_from_peers`], for one version. Caches the records, because a view keeps

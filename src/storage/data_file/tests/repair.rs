@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::*;
-use crate::storage::data_file::peer_records::{Fetched, RecordRun, Unfetched, range_of};
+use crate::storage::data_file::peer_records::{Compaction, Fetched, RecordRun, Unfetched, range_of};
 use crate::storage::data_file::rebuild::{NamedFile, Rebuilt, RunSource};
 
 const FIRST_RECORD_OFFSET: u64 = 10;
@@ -46,7 +46,10 @@ impl Member {
     }
 
     fn ask(&self, range: Range<Revision>) -> Result<RecordRun, Unfetched> {
-        let mut run = RecordRun { compact_revision: self.compact_revision, ..RecordRun::new(range) };
+        let mut run = RecordRun {
+            compaction: Compaction { revision: self.compact_revision, is_done: false },
+            ..RecordRun::new(range)
+        };
         self.file.serve(&mut run).unwrap();
         self.failures.lock().pop().map_or(Ok(run), Err)
     }
@@ -54,7 +57,7 @@ impl Member {
     fn rebuild(&self, peers: &[&Self]) -> io::Result<Rebuilt> {
         let sources: Vec<_> = peers.iter().map(|peer| Box::new(|range| peer.ask(range)) as RunSource<'_>).collect();
         let named = NamedFile { dir: self.dir(), meta: *self.file.meta(), dead: &[] };
-        named.rebuild(named.range(), 0, &sources)
+        named.rebuild(named.range(), Compaction::default(), &sources)
     }
 
     fn rewrite(&self) -> io::Result<Records> {
@@ -128,11 +131,13 @@ fn rewrite_waits_for_the_compaction_that_the_peers_have_run() {
 }
 
 #[test]
-fn unavailable_peer_delays_a_read_and_postpones_a_rewrite() {
+fn unavailable_peer_fails_a_read_delays_an_apply_and_postpones_a_rewrite() {
     let member = Member::plain().with_first_record_corrupt();
-    member.dir().set_peers(Arc::new(Member { failures: vec![Unfetched::Unavailable; 2].into(), ..Member::plain() }));
+    member.dir().set_peers(Arc::new(Member { failures: vec![Unfetched::Unavailable; 5].into(), ..Member::plain() }));
     assert_eq!(Unfetched::of(&member.rewrite().unwrap_err()), Some(Unfetched::Unavailable));
-    assert_eq!(member.file.read(&sample()[0].0).unwrap(), sample()[0].1);
+    let read = || member.file.read(&sample()[0].0);
+    assert_eq!(Unfetched::of(&read().unwrap_err()), Some(Unfetched::Unavailable));
+    assert_eq!(crate::proto::must_read(read), sample()[0].1);
     assert_eq!(member.dir().corruption(), None);
 }
 
