@@ -15,7 +15,7 @@ use crate::report::Verdict;
 const BUSY_TIME: Duration = Duration::from_secs(6);
 const THREADS_PER_CORE: u64 = 2;
 /// The member's least CPU time, relative to that of one spinning thread.
-const SHARE_PERCENT_MIN: u64 = 20;
+const SHARE_PERCENT_MIN: u64 = 40;
 
 pub async fn download_snapshots(fixture: &Fixture) -> anyhow::Result<String> {
     // A follower has less other work, which would count towards its share.

@@ -160,7 +160,15 @@ const PLANS: &[Plan] = &[
         name: "short-memory",
         members: 1,
         shape: Shape { key_bytes: 1000, ..SMALL },
-        steps: &[Step::FillMemory, Step::Stall { readers: 8 }, Step::Restart, Step::Delete, Step::Crash],
+        steps: &[
+            Step::FillMemory,
+            Step::BusyHost,
+            Step::Stall { readers: 8 },
+            Step::List,
+            Step::Restart,
+            Step::Delete,
+            Step::Crash,
+        ],
         ..MEMORY
     },
     Plan {
