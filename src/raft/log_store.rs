@@ -265,7 +265,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
 
 impl LogStore {
     /// Reads the first entries of `start..end`, up to [`READ_BYTES_MAX`] bytes.
-    async fn read(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+    pub(super) async fn read(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         // openraft may request entries before the start of the log. It checks the index of the
         // first entry returned.
         if let Some(entries) = self.cache.lock().read(start, end) {

@@ -568,6 +568,12 @@ impl RaftClient {
             .call_control(self.0.response_timeout * 2, &request)
             .await
             .map_err(|failure| StreamingError::Unreachable(unreachable(&failure)))?;
+        if self.0.is_out_of_space.load(Ordering::Relaxed)
+            && self.send_entries_up_to(vote, snapshot.meta.last_log_id).await
+        {
+            self.0.is_out_of_space.store(false, Ordering::Relaxed);
+            return Ok(SnapshotResponse::new(vote));
+        }
         let unreadable = |error: io::Error| StreamingError::Unreachable(unreachable(&error));
         let manifest = snapshot.snapshot.manifest;
         let prepare = crate::base::blocking::spawn(move || {
@@ -604,6 +610,47 @@ impl RaftClient {
         transfer.succeeded(self.0.now().saturating_sub(started).as_secs_f64());
         tracing::info!(to = format!("{:x}", self.0.id), bytes, "snapshot sent");
         Ok(SnapshotResponse::new(vote))
+    }
+
+    /// Sends the committed entries up to `last` instead of a snapshot, if the log continues the
+    /// follower's. Returns true if the follower has acknowledged `last`.
+    ///
+    /// A follower without space for two states fetches a snapshot outside Raft. openraft never probes a
+    /// follower again once it needs a snapshot, and would offer one forever.
+    async fn send_entries_up_to(&self, vote: Vote, last: Option<LogId>) -> bool {
+        let Some((purged, last)) = self.1.purged().zip(last) else { return false };
+        if !self.has_entry(vote, purged).await {
+            return false;
+        }
+        let requests = stream::unfold((self.1.clone(), purged), move |(log_store, previous)| async move {
+            if previous.index >= last.index {
+                return None;
+            }
+            let read = log_store.read(previous.index + 1, last.index + 1).await;
+            // A purge may overtake the reads.
+            let entries = read
+                .ok()
+                .filter(|entries| entries.first().is_some_and(|first| first.log_id.index == previous.index + 1))?;
+            let end = entries.last()?.log_id;
+            let request = AppendEntriesRequest::<TypeConfig> {
+                vote,
+                prev_log_id: Some(previous),
+                leader_commit: Some(end),
+                entries,
+            };
+            Some((request, (log_store, end)))
+        });
+        let Ok(mut results) = append(self.0.clone(), self.1.clone(), self.3.clone(), Box::pin(requests)).await else {
+            return false;
+        };
+        while matches!(results.next().await, Some(Ok(Ok(matching))) if matching < Some(last)) {}
+        self.has_entry(vote, last).await
+    }
+
+    /// Returns true if the follower confirms that its log is durable up to `id`.
+    async fn has_entry(&self, vote: Vote, id: LogId) -> bool {
+        let probe = AppendEntriesRequest { vote, prev_log_id: Some(id), leader_commit: None, entries: Vec::new() };
+        matches!(heartbeat(&self.0, probe).await, Ok(Ok(_)))
     }
 
     /// Sends only the snapshot header to a peer that had no space for the previous snapshot. This
