@@ -20,7 +20,7 @@ use prost::Message;
 
 use super::auth::{Caller, Change, Login};
 use super::error::Error;
-use super::event::SharedBatch;
+use super::mvcc::event::SharedBatch;
 use super::mvcc::response::Deferred;
 use super::mvcc::write_txn::OpCounts;
 use crate::proto::etcdserverpb as pb;

@@ -8,7 +8,6 @@
 pub mod auth;
 pub mod command;
 pub mod error;
-pub mod event;
 pub mod freeze;
 pub mod meta;
 pub mod mvcc;
@@ -18,18 +17,17 @@ pub mod store;
 
 mod alarm;
 mod apply;
-mod bulk_deletes;
 mod lease;
 
 #[cfg(test)]
 mod tests;
 
-pub use bulk_deletes::BulkDeletes;
 pub use command::{ApplyResult, Command, Effects, LeaseChange, Response};
 pub use error::Error;
-pub use event::{Change, ChangeKind, EventBatch, Previous, Revision, SharedBatch};
 pub use lease::{LeaseInfo, TTL_SECONDS_MAX};
 pub use meta::{LeaseMeta, Meta, MetaError};
+pub use mvcc::bulk_deletes::BulkDeletes;
+pub use mvcc::event::{Change, ChangeKind, EventBatch, Previous, Revision, SharedBatch};
 pub use mvcc::hash::HashKv;
 pub use mvcc::prefix_stats::{PrefixStats, prefix_of};
 pub use mvcc::range::{Cursor, List};

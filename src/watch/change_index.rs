@@ -40,8 +40,9 @@ struct Segments {
 pub(super) struct Segment {
     from: i64,
     pub to: i64,
-    /// True if the only changes are those of the large revision `to`, which are not indexed.
-    pub is_placeholder: bool,
+    /// True if the only changes are those of the large revision `to`. They are either all indexed, or
+    /// none of them.
+    is_placeholder: bool,
     /// The distinct keys, back to back.
     keys: Box<[u8]>,
     /// Sorted by key.
@@ -109,8 +110,17 @@ impl ChangeIndex {
         if batches.iter().map(|batch| batch.changes.len()).sum::<usize>() > self.bytes_max / size_of::<Entry>() {
             return false;
         }
-        let mut segment = Segment::new(from, to, changes.collect());
-        segment.is_placeholder = batches.iter().any(|batch| batch.is_placeholder());
+        self.insert_segment(Segment::new(from, to, changes.collect()))
+    }
+
+    /// Like [`ChangeIndex::insert`], for the large revision `to`. `keys` is empty if it has too many.
+    pub fn insert_placeholder(&self, from: i64, to: i64, keys: &[Vec<u8>]) -> bool {
+        let changes = keys.iter().map(|key| IndexedChange { key, revision: to, record_bytes: 0 });
+        self.insert_segment(Segment { is_placeholder: true, ..Segment::new(from, to, changes.collect()) })
+    }
+
+    fn insert_segment(&self, mut segment: Segment) -> bool {
+        let Segment { from, to, .. } = segment;
         let mut segments = self.segments.lock();
         if segment.bytes() > self.bytes_max || segments.at_or_after(from).is_some_and(|next| next.from <= to) {
             return false;
@@ -180,6 +190,11 @@ impl Segment {
 
     fn change(&self, entry: &Entry) -> IndexedChange<'_> {
         IndexedChange { key: &self.keys[entry.key.clone()], revision: entry.revision, record_bytes: entry.record_bytes }
+    }
+
+    /// Returns true if the segment is a large revision that may have changes in `range`.
+    pub fn needs_cursor(&self, range: &KeyRange) -> bool {
+        self.is_placeholder && (self.entries.is_empty() || self.matches(range).next().is_some())
     }
 
     /// Returns the number of changes.

@@ -14,7 +14,7 @@ use super::change_index::{Lookup, Segment};
 use super::hub::Hub;
 use super::query::{Query, Slice};
 use super::{CompactedAt, SLICE_REVISIONS_MAX};
-use crate::state::{EventBatch, SharedBatch};
+use crate::state::{Change, EventBatch, SharedBatch};
 
 /// The most segments of the change index that one slice covers.
 const SEGMENTS_MAX: usize = 64;
@@ -22,6 +22,9 @@ const SEGMENTS_MAX: usize = 64;
 const SCAN_RATIO: usize = 4;
 /// Cost of reading a change or of searching a segment, in the units of a stream's work budget.
 const READ_COST: usize = 20;
+/// A large revision's keys are indexed if they take at most this memory, and its records this size.
+const INDEXED_KEY_BYTES_MAX: usize = 128 << 10;
+const INDEXED_RECORD_BYTES_MAX: usize = 16 << 20;
 
 /// Reads a slice, and adds the work to `cost`. Returns `None` if it has only extended the change
 /// index, in which case the caller tries again.
@@ -56,13 +59,13 @@ impl Reader<'_> {
         let (mut segments, mut next, mut matches) = (Vec::new(), from, 0);
         while next <= self.published_revision && segments.len() < SEGMENTS_MAX && matches < SLICE_REVISIONS_MAX {
             let segment = match index.get(next) {
-                Lookup::Indexed(segment) if !segment.is_placeholder => segment,
+                Lookup::Indexed(segment) if !segment.needs_cursor(range) => segment,
                 Lookup::Indexed(segment) if next == from => {
                     return Ok(Some((segment.to, vec![Arc::new(EventBatch::placeholder(segment.to))])));
                 }
                 Lookup::Gap { to } if next == from => {
                     let (to, batches) = self.scan(from, to, prev_kv)?;
-                    index.insert(from, to, &batches);
+                    self.insert(from, to, &batches);
                     return Ok(Some((to, batches)));
                 }
                 // Without this, every stream would send a small response for each new segment.
@@ -84,7 +87,39 @@ impl Reader<'_> {
     fn index_ahead(&mut self, from: i64, to: i64) -> bool {
         let index = &self.hub.change_index;
         // After a concurrent compaction, the watcher's next read reports the error.
-        index.has_free_space() && self.scan(from, to, false).is_ok_and(|(to, batches)| index.insert(from, to, &batches))
+        index.has_free_space() && self.scan(from, to, false).is_ok_and(|(to, batches)| self.insert(from, to, &batches))
+    }
+
+    /// Indexes the result of a scan. Returns true if the index has grown.
+    fn insert(&self, from: i64, to: i64, batches: &[SharedBatch]) -> bool {
+        let index = &self.hub.change_index;
+        if batches.iter().any(|batch| batch.is_placeholder()) {
+            index.insert_placeholder(from, to, &self.few_keys(to).unwrap_or_default())
+        } else {
+            index.insert(from, to, batches)
+        }
+    }
+
+    /// Returns the keys of a revision that is large only because of its values.
+    fn few_keys(&self, revision: i64) -> Option<Vec<Vec<u8>>> {
+        let held = self.hub.history.clone().hold(revision)?;
+        let mut keys = Vec::new();
+        let mut next_sub = 0;
+        let mut key_bytes = 0;
+        let mut record_bytes = 0;
+        while key_bytes <= INDEXED_KEY_BYTES_MAX && record_bytes <= INDEXED_RECORD_BYTES_MAX {
+            let part = held.read_part(next_sub..u32::MAX, false)?;
+            if part.is_empty() {
+                return Some(keys);
+            }
+            for (sub, change) in part {
+                next_sub = sub + 1;
+                key_bytes += Change::OVERHEAD_BYTES + change.record.key().len();
+                record_bytes += change.record.size();
+                keys.push(change.record.key().to_vec());
+            }
+        }
+        None
     }
 
     /// Reads the query's first changes in `segments`, which are contiguous through `to`.

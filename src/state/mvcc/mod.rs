@@ -2,9 +2,11 @@
 //! maps keys to their versions, and `records` holds the values in revision order.
 //! `write_txn` changes them and `view` reads them.
 
+pub mod bulk_deletes;
 pub mod compaction_cursor;
 pub mod compare;
 mod crc_combine;
+pub mod event;
 pub mod hash;
 pub mod history;
 pub mod key_index;

@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
+use super::event::Revision;
 use super::hash::{self, HashKv, HashRange};
 use super::key_index::{KeyIndex, KeyRange, NEWEST};
 use super::range::{Cursor, Listed, Reader};
@@ -15,7 +16,6 @@ use super::write_txn::WriteTxn;
 use crate::proto::Version;
 use crate::proto::{Record, RecordRef, etcdserverpb as pb};
 use crate::state::error::Error;
-use crate::state::event::Revision;
 
 /// One page of a range; see [`View::page`].
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 
+use super::event::{Change, ChangeKind, EventBatch, Previous, Revision, SharedBatch};
 use super::key_index::{Deletion, KeyIndex, KeyRange, NEWEST};
 use super::range::Reader;
 use super::read_budget::ReadBudget;
@@ -13,7 +14,6 @@ use super::records::Records;
 use crate::proto::Version;
 use crate::proto::{Put, Record, etcdserverpb as pb};
 use crate::state::error::Error;
-use crate::state::event::{Change, ChangeKind, EventBatch, Previous, Revision, SharedBatch};
 use crate::state::lease::{LeaseMove, Leases};
 
 /// The working state of one command.

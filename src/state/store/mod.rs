@@ -25,8 +25,8 @@ use std::collections::BTreeMap;
 
 use parking_lot::{Mutex, RwLock};
 
-use super::event::SharedBatch;
 use super::mvcc::compaction_cursor::CompactionCursor;
+use super::mvcc::event::SharedBatch;
 use super::mvcc::history::{self, ReadLimits};
 use super::mvcc::key_index::KeyIndex;
 use super::mvcc::range::Reader;

@@ -637,7 +637,7 @@ fn create_cancel_churn_keeps_unsynced_queue_bounded() {
 
 #[test]
 fn prev_kv_lookup_scales_to_many_keys_written_twice() {
-    let (history, hub) = hub(Options::default());
+    let (history, hub) = hub(Options { response_bytes_max: usize::MAX, ..Options::default() });
     let mut client = Client::new(&hub);
     client.watch(pb::WatchCreateRequest { prev_kv: true, ..range("k", "l") });
     client.drain();

@@ -8,7 +8,8 @@ use crate::persist::flush::flush;
 use crate::state::store::hold::Eviction;
 use crate::state::{Command, Store};
 use crate::storage::data_file::DataFiles;
-use crate::watch::Part;
+use crate::watch::query::Query;
+use crate::watch::{Part, slice};
 
 const KEYS: usize = 60;
 /// The revision of [`Fixture::delete`].
@@ -126,8 +127,8 @@ fn synced_watcher_receives_a_revision_that_is_compacted_meanwhile() {
 #[test]
 fn stalled_watcher_is_cancelled_after_an_eviction() {
     let fixture = Fixture::new(1);
-    let request = pb::WatchCreateRequest { fragment: true, ..all_with_prev_kv() };
-    let [mut waiting, mut halfway] = [(); 2].map(|()| fixture.watch(request.clone()));
+    let [mut waiting, mut halfway] =
+        [false, true].map(|fragment| fixture.watch(pb::WatchCreateRequest { fragment, ..all_with_prev_kv() }));
     fixture.delete();
     assert!(halfway.next().fragment);
     fixture.compact_past_the_delete();
@@ -156,4 +157,8 @@ async fn large_value_from_a_file_is_sent_in_small_parts() {
         }
         assert_eq!(events(&mut client).len(), 1);
     }
+
+    let query = Query { range: KeyRange::new(b"k1", b"k9").unwrap(), from: DELETED, prev_kv: false, compacted: 0 };
+    let unrelated = slice::read(&fixture.hub, query, &mut 0).unwrap().unwrap();
+    assert!(unrelated.batches.is_empty(), "a watcher of other keys needs no cursor");
 }

@@ -1,7 +1,7 @@
 //! The deletions of a large revision. They refer to the keys in the index, so they take a few bytes
-//! per leaf instead of a [`Change`](super::Change) per key. Built by `mvcc::write_txn`.
+//! per leaf instead of a [`Change`](crate::state::Change) per key. Built by `mvcc::write_txn`.
 
-use super::mvcc::key_index::{Entry, SharedKeys};
+use super::key_index::{Entry, SharedKeys};
 
 /// Deleted keys with their sub-revisions. The batch's listed changes have the other sub-revisions.
 #[derive(Clone, Debug, Default)]
