@@ -67,6 +67,8 @@ pub struct Watch {
 impl Watch {
     /// Returns once a member has created the watch, so that no later write is missed.
     pub(super) async fn start(route: Route, request: pb::WatchCreateRequest, timeout: Duration) -> Result<Self, Error> {
+        // A direct watch shares the member's memory, so a large revision must come in fragments.
+        let request = pb::WatchCreateRequest { fragment: true, ..request };
         let mut watch = Self {
             route,
             request,
@@ -120,8 +122,6 @@ impl Watch {
 
     async fn connect(&mut self) -> Result<(), Error> {
         let pool = self.route.current().ok_or(Error::NobodyRuns)?;
-        // A direct watch shares the member's memory, so it takes a large revision in fragments.
-        self.request.fragment = pool.direct().is_some();
         self.repeated_events = self.partial_events;
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(self.request.clone())) };
         let mut responses = if let Some(direct) = pool.direct() {
