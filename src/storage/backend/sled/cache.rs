@@ -5,7 +5,7 @@ use std::mem;
 use super::open::open_db;
 use super::{SledBackend, catch_panic};
 use crate::base::tunable::Tunable;
-use crate::base::{blocking, memory_budget, os};
+use crate::base::{memory_budget, os};
 use crate::storage::backend::{Backend, Error, MAIN_ZERO};
 
 /// Limit on sled's cache during a scan.
@@ -49,7 +49,6 @@ impl SledBackend {
         let db = self.db.take();
         let reopened = catch_panic("reopen", || {
             drop(db);
-            blocking::trim_allocator();
             open_db(&self.sled_dir(), self.config.cache_bytes)
         });
         let db = reopened.inspect_err(|_| self.poisoned.set(true))?;
