@@ -130,10 +130,10 @@ impl MemoryGuard {
         shortage
     }
 
-    /// Returns the cost of the writes that the cluster may admit before the next poll. The cost of a
-    /// write exceeds the memory that it keeps.
+    /// Returns the cost of the writes that the cluster may admit before the next poll. A small put that
+    /// splits a leaf can keep about three times its cost.
     fn writable_bytes(&self) -> u64 {
-        if self.is_reclaiming() { 0 } else { self.spare_bytes.max(memory_budget::FLUSH.bytes() as u64) }
+        if self.is_reclaiming() { 0 } else { (self.spare_bytes / 3).max(memory_budget::FLUSH.bytes() as u64) }
     }
 
     /// Returns true if there is a shortage that [`MemoryGuard::poll`] does not report yet.
