@@ -25,7 +25,9 @@ const BALLAST_FILES: u64 = 3;
 /// The ballast is kept for this long after the space has run out. A program that is filling the disk
 /// would otherwise take it too.
 const BALLAST_RELEASE_DELAY: Duration = Duration::from_secs(1);
-/// The minimum interval between allocations of the ballast.
+/// A blocked WAL gets this much of the ballast per poll, which is one small segment.
+const WAL_STEP_BYTES: u64 = 1 << 20;
+/// The interval between attempts to allocate the ballast.
 const BALLAST_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Stalled responses lose their compacted views at this interval, even if there is space.
 const EVICTION_INTERVAL: Duration = Duration::from_secs(600);
@@ -166,14 +168,20 @@ impl DiskMonitor {
         let spare_bytes = self.state_space()?.free_bytes.saturating_sub(reclaimable.unflushed_bytes);
         let is_short = disk_space.is_low() && spare_bytes < wanted_bytes || flusher.failures().flush_lacks_space();
         self.short_for = if is_short { self.short_for + POLL_INTERVAL } else { Duration::ZERO };
-        // The ballast is spent only on work that returns at least as much.
-        let is_worthwhile = reclaimable.bytes >= wanted_bytes;
-        if wal.lacks_space()
-            || snapshots.blocked_install().position().is_some()
+        // Another program may take what is freed, so the ballast is spent only to end the shortage.
+        let is_worthwhile = match disk_space.shortage() {
+            Some(shortage) => shortage.free_bytes.saturating_add(reclaimable.bytes) >= shortage.needed_bytes,
+            None => true,
+        };
+        if snapshots.blocked_install().position().is_some()
             || disk_space.is_space_requested()
             || is_worthwhile && self.short_for >= BALLAST_RELEASE_DELAY
         {
+            self.allocate_at = Duration::ZERO;
             return (reclaimable.ballast_bytes > 0).then_some(0);
+        }
+        if wal.lacks_space() {
+            return (reclaimable.ballast_bytes > 0).then_some(reclaimable.ballast_bytes.saturating_sub(WAL_STEP_BYTES));
         }
         let is_space_in_use = is_short || spare_bytes < wanted_bytes || is_worthwhile && disk_space.is_low();
         let now = state.clock.now();

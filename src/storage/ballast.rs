@@ -17,7 +17,7 @@ pub fn allocated_bytes(dir: &DataFiles) -> u64 {
     dir.disk().stat(&path(dir)).ok().flatten().map_or(0, |stat| stat.allocated_bytes)
 }
 
-/// Allocates the ballast, or deletes it if `bytes` is 0. Blocks.
+/// Allocates or shrinks the ballast, or deletes it if `bytes` is 0. Blocks.
 ///
 /// # Errors
 /// Fails on an I/O error.
@@ -26,6 +26,9 @@ pub fn resize(dir: &DataFiles, bytes: u64) -> io::Result<()> {
     let path = path(dir);
     let result = match bytes {
         0 => dir.disk().remove(&path),
+        _ if bytes < allocated_bytes(dir) => {
+            dir.disk().open(&path, OpenMode::Write).and_then(|file| file.set_len(bytes))
+        }
         _ => dir.disk().open(&path, OpenMode::Create).and_then(|file| file.preallocate(bytes)),
     };
     // Some file systems reuse freed blocks only after a sync.
