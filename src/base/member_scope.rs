@@ -254,6 +254,7 @@ pub fn failure() -> Option<String> {
 /// Otherwise fails the member and unwinds, without calling the host's panic hook.
 pub fn fatal(reason: &str) -> ! {
     if let Some(end_process) = END_PROCESS.get() {
+        tracing::error!(reason, "the member has failed and stops");
         end_process();
     }
     MemberScope::current().fail(reason.to_owned());
