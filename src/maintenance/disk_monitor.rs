@@ -25,10 +25,12 @@ const BALLAST_FILES: u64 = 3;
 /// The ballast is kept for this long after the space has run out. A program that is filling the disk
 /// would otherwise take it too.
 const BALLAST_RELEASE_DELAY: Duration = Duration::from_secs(1);
+/// The ballast also holds a tombstone for every key, if those would take 1/N of the free space.
+const TOMBSTONE_FREE_DIVISOR: u64 = 64;
 /// A blocked WAL gets this much of the ballast per poll, which is one small segment.
 const WAL_STEP_BYTES: u64 = 1 << 20;
 /// The interval between attempts to allocate the ballast.
-const BALLAST_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+const BALLAST_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Stalled responses lose their compacted views at this interval, even if there is space.
 const EVICTION_INTERVAL: Duration = Duration::from_secs(600);
 /// The same interval while key rotation waits for old files to go.
@@ -183,13 +185,26 @@ impl DiskMonitor {
         if wal.lacks_space() {
             return (reclaimable.ballast_bytes > 0).then_some(reclaimable.ballast_bytes.saturating_sub(WAL_STEP_BYTES));
         }
-        let is_space_in_use = is_short || spare_bytes < wanted_bytes || is_worthwhile && disk_space.is_low();
+        let target_bytes = wanted_bytes + self.tombstone_bytes(reclaimable);
+        if reclaimable.ballast_bytes > target_bytes + wanted_bytes && !disk_space.is_full() {
+            return Some(target_bytes);
+        }
+        let missing_bytes = target_bytes.saturating_sub(reclaimable.ballast_bytes);
+        let is_space_in_use = is_short || spare_bytes < missing_bytes || is_worthwhile && disk_space.is_low();
         let now = state.clock.now();
-        if reclaimable.ballast_bytes >= wanted_bytes - wanted_bytes / 8 || is_space_in_use || now < self.allocate_at {
+        if missing_bytes <= wanted_bytes / 8 || is_space_in_use || now < self.allocate_at {
             return None;
         }
         self.allocate_at = now + BALLAST_RETRY_INTERVAL;
-        Some(wanted_bytes)
+        Some(target_bytes)
+    }
+
+    /// Returns the part of the ballast for tombstones, because those at the compacted revision must be
+    /// flushed. It is 0 if they are negligible on this disk, so that a large store does not grow by them.
+    fn tombstone_bytes(&self, reclaimable: Reclaimable) -> u64 {
+        let bytes = self.node.store().flush_bytes_max().saturating_sub(reclaimable.unflushed_bytes);
+        let is_notable = self.state_space().is_some_and(|space| bytes > space.free_bytes / TOMBSTONE_FREE_DIVISOR);
+        if is_notable { bytes } else { 0 }
     }
 
     /// Uses its own thread, because long jobs may occupy the blocking pool.
