@@ -86,7 +86,7 @@ impl Cursor {
             if let Some(pages) = shared.pages.get() {
                 let rest = &pages[self.position.page..];
                 let Some(page) = rest.first() else { return Poll::Ready(Ok(None)) };
-                if let Some(chunk) = self.chunk.take().or_else(|| self.position.cached_chunk()) {
+                if let Some(chunk) = self.chunk.take().or_else(|| self.position.cached_chunk(hub)) {
                     if self.position.page == self.response_end {
                         self.chunk = Some(chunk);
                         return Poll::Ready(Ok(Some(self.begin_response(rest, fragment_bytes))));
@@ -129,13 +129,13 @@ impl Position {
         }
     }
 
-    fn cached_chunk(&self) -> Option<Bytes> {
-        self.shared.encoded(self.page).map(|encoded| self.chunk_of(encoded))
+    fn cached_chunk(&self, hub: &Hub) -> Option<Bytes> {
+        self.shared.encoded(self.page).map(|encoded| self.chunk_of(encoded, hub))
     }
 
-    fn chunk_of(&self, page: Bytes) -> Bytes {
-        let bytes_max = CHUNK_BYTES.get().max(page.len().div_ceil(CHUNKS_PER_PAGE_MAX));
-        if page.len() <= bytes_max {
+    fn chunk_of(&self, page: Bytes, hub: &Hub) -> Bytes {
+        let bytes_max = hub.limit_bytes(CHUNK_BYTES.get()).max(page.len().div_ceil(CHUNKS_PER_PAGE_MAX));
+        if self.offset == 0 && page.len() <= bytes_max {
             return page;
         }
         // A slice would keep the whole page in memory.
@@ -147,7 +147,7 @@ impl Position {
         let pages = &self.shared.pages;
         pages.measure_step(&*self.revision).ok_or(Failure::Evicted)?;
         let Some(page) = pages.get().and_then(|pages| pages.get(self.page)) else { return Ok(None) };
-        if let Some(chunk) = self.cached_chunk() {
+        if let Some(chunk) = self.cached_chunk(hub) {
             return Ok(Some(chunk));
         }
         let Some(encoded) = pages.encode(page, &*self.revision) else {
@@ -155,6 +155,6 @@ impl Position {
             return Err(Failure::Evicted);
         };
         hub.page_cache.insert(&self.shared, self.page, encoded.clone(), hub.options.window_bytes_max);
-        Ok(Some(self.chunk_of(encoded)))
+        Ok(Some(self.chunk_of(encoded, hub)))
     }
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::task::Waker;
 
 use futures_util::Stream;
@@ -33,6 +33,8 @@ const UNSUBSCRIBES_PER_LOCK: usize = 64;
 const VISITS_PER_LOCK: usize = 1024;
 /// The revisions between two checks for compacted parts of the change index.
 const REVISIONS_PER_PRUNE: i64 = 256;
+/// The size of a slice, a response in memory and a chunk while the hub is congested.
+const CONGESTED_BYTES: usize = 8 << 10;
 
 /// Per-stream options from the request's metadata.
 #[derive(Clone, Copy, Debug, Default)]
@@ -69,6 +71,7 @@ pub struct Hub {
     /// registry lock, after the groups and inboxes. A stream that reads it and then finds its inbox
     /// empty has therefore missed nothing up to it.
     published: AtomicI64,
+    is_congested: AtomicBool,
     registry: Mutex<Registry>,
 }
 
@@ -162,6 +165,7 @@ impl Hub {
             page_cache: PageCache::default(),
             counters,
             published,
+            is_congested: AtomicBool::new(false),
             registry: Mutex::default(),
         }
     }
@@ -277,6 +281,20 @@ impl Hub {
     /// Resumes accepting streams that require a leader.
     pub fn leader_found(&self) {
         self.registry.lock().leader_lost = false;
+    }
+
+    /// Records whether unread responses have used up their budget. While they have, streams produce
+    /// small frames, so that each further stalled stream costs little.
+    pub fn set_congested(&self, is_congested: bool) {
+        // Every stream calls this, and a store would move the cache line between their threads.
+        if self.is_congested.load(Ordering::Relaxed) != is_congested {
+            self.is_congested.store(is_congested, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns `bytes_max`, or less while the hub is congested.
+    pub fn limit_bytes(&self, bytes_max: usize) -> usize {
+        if self.is_congested.load(Ordering::Relaxed) { bytes_max.min(CONGESTED_BYTES) } else { bytes_max }
     }
 
     /// Returns the highest published revision.
@@ -460,7 +478,7 @@ impl Registry {
         }
         let Hub { options, counters, history, .. } = hub;
         let mut entry = Entry { batch: batch.clone(), matched: None, held: None, bytes: retained_bytes(batch) };
-        let is_large = batch.bulk.is_some() || entry.bytes > options.response_bytes_max;
+        let is_large = batch.bulk.is_some() || entry.bytes > hub.limit_bytes(options.response_bytes_max);
         if is_large {
             entry.batch = Arc::new(EventBatch::placeholder(batch.revision));
             entry.held = history.clone().hold(batch.revision);

@@ -136,7 +136,7 @@ impl Reader<'_> {
         for changes in matches.chunk_by(|a, b| a.revision == b.revision) {
             keys.extend(changes.iter().map(|change| change.key));
             bytes += changes.iter().map(|change| change.record_bytes).sum::<usize>();
-            if keys.len() >= SLICE_REVISIONS_MAX || bytes >= self.hub.options.slice_bytes_max {
+            if keys.len() >= SLICE_REVISIONS_MAX || bytes >= self.hub.limit_bytes(self.hub.options.slice_bytes_max) {
                 to = changes[0].revision;
                 break;
             }
@@ -152,7 +152,7 @@ impl Reader<'_> {
 
     /// Reads all changes of the first revisions in `from..=to`.
     fn scan(&mut self, from: i64, to: i64, prev_kv: bool) -> Result<Span, CompactedAt> {
-        let (history, bytes_max) = (&self.hub.history, self.hub.options.slice_bytes_max);
+        let (history, bytes_max) = (&self.hub.history, self.hub.limit_bytes(self.hub.options.slice_bytes_max));
         let to = to.min(self.published_revision);
         let batches = match prev_kv {
             true => history.history(from - 1, to, SLICE_REVISIONS_MAX, bytes_max),

@@ -87,7 +87,7 @@ impl SyncedDispatcher {
     fn begin_delivery(subscription_id: usize, hub: &Hub, set: &mut WatchSet) -> Option<Delivery> {
         let subscription = set.subscriptions.get_mut(subscription_id)?;
         let (slot, taken_revision, bytes_max) =
-            (subscription.slot, subscription.taken_revision, hub.options.slice_bytes_max);
+            (subscription.slot, subscription.taken_revision, hub.limit_bytes(hub.options.slice_bytes_max));
         let slice = subscription.group.take(slot, taken_revision, SLICE_REVISIONS_MAX, bytes_max, &hub.counters);
         subscription.taken_revision = slice.last;
         Some(Delivery { subscription_id, serial: subscription.serial, slice, remaining: subscription.watchers.len() })

@@ -164,7 +164,7 @@ fn advance(hub: &Hub, watcher: &mut Watcher, slice: &Slice) -> Option<Payload> {
         // Events at the compacted revision have no `prev_kv`, as in etcd, which would have to read it
         // from the preceding revision.
         watcher.collect_events(batch, changes, batch.revision > slice.query.compacted, &mut events);
-        if batch.is_placeholder() || events.pushed_bytes > hub.options.response_bytes_max {
+        if batch.is_placeholder() || events.pushed_bytes > hub.limit_bytes(hub.options.response_bytes_max) {
             if earlier_events == 0 {
                 watcher.next_revision = batch.revision + 1;
                 return Some(Payload::Large {

@@ -76,6 +76,12 @@ async fn memory_pressure_rejects_writes_until_limit_is_raised() {
     until("the alarm is raised", is_raised).await;
     let full = refused(Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded");
     assert_eq!(refusal(client.kv(0).put(put("k", "v")).await), full);
+
+    // Tombstones take memory too, so a delete must follow a compaction.
+    let rejection = client.kv(0).delete_range(delete("k", "")).await.unwrap_err();
+    assert!(rejection.message().contains("compact at the current revision"), "{rejection}");
+    client.kv(0).compact(pb::CompactionRequest { revision: 1, physical: false }).await.unwrap();
+    client.kv(0).delete_range(delete("k", "")).await.unwrap();
     member.stop().await;
 
     let mut member = member.with(&["--memory-limit=0".to_owned()]);

@@ -253,6 +253,7 @@ fn validation_code(error: validate::Error) -> Code {
         | validate::Error::CopiesTooLarge
         | validate::Error::MemberUrls
         | validate::Error::ClientApiVersion => Code::InvalidArgument,
+        validate::Error::CompactionRequired => Code::ResourceExhausted,
         validate::Error::LeaseTtlTooLarge => Code::OutOfRange,
         validate::Error::StreamSort | validate::Error::StreamFilter => Code::Unimplemented,
     }

@@ -15,6 +15,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::response_body::PREFIX_BYTES;
+use crate::api::grpc::limits::response_budget::ResponseBudget;
 use crate::proto::{Record, etcdserverpb as pb};
 use crate::watch::{Part, WatchStream};
 
@@ -110,6 +111,7 @@ fn has_same_encoding(left: &pb::WatchResponse, right: &pb::WatchResponse) -> boo
 pub struct WatchBody<S> {
     stream: WatchStream<S>,
     encoder: Arc<WatchEncoder>,
+    budget: ResponseBudget,
     /// The unsent bytes of the current message.
     missing_bytes: usize,
     /// Set when the stream ends. Sent as trailers after the remaining messages.
@@ -122,8 +124,8 @@ where
     S: Stream<Item = Result<pb::WatchRequest, Status>> + Send + Unpin + 'static,
 {
     /// Creates a body that sends the stream's responses and then its status.
-    pub fn body(stream: WatchStream<S>, encoder: Arc<WatchEncoder>) -> Body {
-        Body::new(Self { stream, encoder, missing_bytes: 0, final_status: None, is_finished: false })
+    pub fn body(stream: WatchStream<S>, encoder: Arc<WatchEncoder>, budget: ResponseBudget) -> Body {
+        Body::new(Self { stream, encoder, budget, missing_bytes: 0, final_status: None, is_finished: false })
     }
 }
 
@@ -160,8 +162,10 @@ where
         if self.is_finished {
             return Poll::Ready(None);
         }
+        self.stream.hub().set_congested(self.budget.is_full());
+        let coalesced_bytes = self.stream.hub().limit_bytes(COALESCED_BYTES);
         let (mut message, mut coalesced) = (Bytes::new(), BytesMut::new());
-        while self.final_status.is_none() && message.len().max(coalesced.len()) < COALESCED_BYTES {
+        while self.final_status.is_none() && message.len().max(coalesced.len()) < coalesced_bytes {
             match self.stream.poll_part(cx) {
                 Poll::Ready(Some(Ok(part))) => match self.encode(part) {
                     Ok(first) if message.is_empty() => message = first,

@@ -265,12 +265,13 @@ impl ClientServices {
     /// Serves a Watch stream, using the shared response encoder.
     fn serve_watch(&self, request: Request<Body>, call: Option<Call>) -> ResponseFuture {
         let (service, encoder, bytes_max) = (self.watch.clone(), self.watch_encoder.clone(), self.message_bytes_max);
+        let budget = self.request_budget.response_budget().clone();
         let future = async move {
             let decoder = Codec::<pb::WatchResponse, pb::WatchRequest>::default().decoder();
             let request = request.map(|body| Streaming::new_request(decoder, body, None, Some(bytes_max)));
             match service.watch(tonic::Request::from_http(request)).await {
                 Ok(stream) => {
-                    let body = WatchBody::body(stream.into_inner(), encoder);
+                    let body = WatchBody::body(stream.into_inner(), encoder, budget);
                     let mut response = Response::new(body);
                     response.headers_mut().insert(CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
                     response

@@ -8,6 +8,10 @@ const LISTED_LEASE_BYTES: u64 = 96;
 const DELETE_BYTES_PER_KEY: u64 = 4;
 /// Long keys fill a leaf sooner, and their tombstones fill more blocks of a data file.
 const KEY_BYTES_PER_DELETE_BYTE: u64 = 64;
+/// Each lease adds this much to each leaf with one of its keys. The keys that it frees do not help,
+/// because they share their pages with those of other leases.
+const REVOKE_BYTES_PER_LEAF: u64 = 40;
+const KEYS_PER_LEAF: u64 = 32;
 
 /// Memory usage in bytes. The block cache is excluded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -25,13 +29,18 @@ impl Store {
     /// Receiving a snapshot opens a second set of data files, and every manifest lists the leases.
     pub fn peak_bytes(&self) -> u64 {
         let file_bytes: u64 = self.data.read().records.files().iter().map(|file| file.memory_bytes()).sum();
-        file_bytes.max(self.delete_bytes_max()) + self.lease_count() as u64 * LISTED_LEASE_BYTES
+        self.delete_bytes_max().max(file_bytes + self.lease_count() as u64 * LISTED_LEASE_BYTES)
     }
 
-    /// Returns the most memory that applying and flushing one delete of every key adds.
+    /// Returns the most memory that applying and flushing one delete of every key adds, or the expiry
+    /// of every lease.
     pub fn delete_bytes_max(&self) -> u64 {
+        let lease_count = self.lease_count() as u64;
+        let leased_keys = self.leases.read().attached_key_count() as u64;
         let data = self.data.read();
-        data.index.live_keys() * DELETE_BYTES_PER_KEY + data.key_bytes / KEY_BYTES_PER_DELETE_BYTE
+        let keys = data.index.live_keys();
+        let revoke_bytes = leased_keys.min(lease_count * keys.div_ceil(KEYS_PER_LEAF)) * REVOKE_BYTES_PER_LEAF;
+        revoke_bytes.max(keys * DELETE_BYTES_PER_KEY) + data.key_bytes / KEY_BYTES_PER_DELETE_BYTE
     }
 
     /// Estimates memory usage by scanning the index, or a sample of a large one. The scan takes

@@ -44,3 +44,22 @@ fn heap_history_pins_no_file() {
     apply_ok(&store, &put("k", "new"));
     assert_eq!(Arc::strong_count(&files[0]), references);
 }
+
+#[test]
+fn reserve_covers_the_tombstones_of_interleaved_leases() {
+    const LEASES: i64 = 64;
+    let store = Store::new();
+    let dir = DataFiles::in_memory();
+    for id in 1..=LEASES {
+        apply_ok(&store, &grant(id, 60));
+    }
+    for n in 0..2000 {
+        apply_ok(&store, &put_leased(&format!("k{n:05}"), "v", n % LEASES + 1));
+    }
+    let store = restart(&store, &dir, false);
+    let bytes_max = memory(&store) + store.delete_bytes_max();
+    for id in 1..=LEASES {
+        apply_ok(&store, &revoke(id));
+    }
+    assert!(memory(&restart(&store, &dir, false)) <= bytes_max);
+}

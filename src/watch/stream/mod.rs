@@ -183,6 +183,11 @@ impl<S> WatchStream<S> {
         }
     }
 
+    /// Returns the hub that serves this stream.
+    pub fn hub(&self) -> &Hub {
+        &self.state.hub
+    }
+
     /// Restricts the stream to the key ranges that the [`AccessPolicy`] permits.
     #[must_use]
     pub fn with_access_policy(mut self, guard: Box<dyn AccessPolicy>) -> Self {

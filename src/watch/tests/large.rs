@@ -162,3 +162,17 @@ async fn large_value_from_a_file_is_sent_in_small_parts() {
     let unrelated = slice::read(&fixture.hub, query, &mut 0).unwrap().unwrap();
     assert!(unrelated.batches.is_empty(), "a watcher of other keys needs no cursor");
 }
+
+#[test]
+fn congested_hub_sends_small_responses() {
+    let fixture = Fixture::new(1 << 20);
+    let synced = fixture.watch(key("k"));
+    for _ in 0..30 {
+        fixture.write([put("k", &"v".repeat(1000))]);
+    }
+    fixture.hub.set_congested(true);
+    for mut client in [synced, fixture.watch(starting_at(DELETED, key("k")))] {
+        let counts: Vec<_> = client.drain().iter().map(|response| response.events.len()).collect();
+        assert!(counts.iter().all(|count| *count <= 8) && counts.iter().sum::<usize>() == 30, "{counts:?}");
+    }
+}

@@ -20,6 +20,7 @@ use crate::metrics::Op as Kind;
 use crate::proto::etcdserverpb as pb;
 use crate::raft::{self, Node};
 use crate::state::mvcc::range;
+use crate::state::mvcc::txn::has_put;
 use crate::state::{ApplyResult, Command, Response as StateResponse, Store, View};
 
 mod list;
@@ -177,6 +178,7 @@ impl Kv {
     ) -> Result<Reply<pb::DeleteRangeResponse>, Error> {
         validate::delete_range(&request)?;
         validate::size(&request, &self.limits)?;
+        self.quota.admit_delete()?;
         let ApplyResult { revision, response } =
             self.access.propose(credentials, Command::DeleteRange(request)).await?;
         let extract = |response| match response {
@@ -238,6 +240,10 @@ impl Kv {
             // messages still applies.
             if !credentials.is_replicator() {
                 validate::size(&request, &self.limits)?;
+            }
+            // The alarm itself rejects a transaction with a put.
+            if !has_put(&request) {
+                self.quota.admit_delete()?;
             }
             let ApplyResult { revision, response } = self.access.propose(credentials, Command::Txn(request)).await?;
             let extract = |response| match response {

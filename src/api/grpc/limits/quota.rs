@@ -12,7 +12,8 @@ use tokio::sync::SemaphorePermit;
 
 use super::copy_budget::{Copies, CopyBudget};
 use crate::api::faults::Faults;
-use crate::api::grpc::Error;
+use crate::api::grpc::{Error, validate};
+use crate::base::{member_scope, memory_budget, os};
 use crate::proto::etcdserverpb as pb;
 use crate::raft::quota::used_bytes;
 use crate::raft::{self, Node};
@@ -42,6 +43,25 @@ impl Quota {
     #[must_use]
     pub fn with_faults(self, faults: Option<Arc<Faults>>) -> Self {
         Self { faults, ..self }
+    }
+
+    /// Admits a request that may delete keys. An alarm does not stop those, although their tombstones
+    /// take memory. The first one after a compaction always passes, so there is always a way out.
+    ///
+    /// # Errors
+    /// Fails during an alarm, once half of the memory reserve is used.
+    pub fn admit_delete(&self) -> Result<(), Error> {
+        let store = self.node.store();
+        // The memory of an embedding process says nothing about its member.
+        if !memory_budget::is_tight() || member_scope::is_embedded() || store.alarms().is_empty() {
+            return Ok(());
+        }
+        let bytes_max = memory_budget::limit_bytes() - memory_budget::RESERVE.bytes() as u64 / 2;
+        let is_short = os::memory::ResidentSet::current().is_some_and(|resident| resident.anon_bytes > bytes_max);
+        if is_short && store.compact_revision() < store.revision() {
+            return Err(validate::Error::CompactionRequired.into());
+        }
+        Ok(())
     }
 
     /// Admits the values that a request copies to their memory budget. The caller keeps

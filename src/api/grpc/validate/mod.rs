@@ -58,6 +58,9 @@ pub enum Error {
     /// A transaction's `ignore_value` puts exceed their memory budget. etcd has no such limit.
     #[error("the ignore_value puts in this transaction copy too much data; split it, or raise --memory-limit")]
     CopiesTooLarge,
+    /// Earlier deletes have used half of the memory reserve. etcd has no such limit.
+    #[error("too little memory is left for a delete; compact at the current revision, then retry")]
+    CompactionRequired,
     /// The TTL exceeds [`TTL_SECONDS_MAX`].
     #[error("too large lease TTL")]
     LeaseTtlTooLarge,
