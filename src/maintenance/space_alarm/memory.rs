@@ -22,6 +22,8 @@ const DEFAULT_LIMIT_BYTES: u64 = 1 << 30;
 const POLLS_PER_REFRESH: u64 = 8;
 /// A shortage is reported only after this many polls, in which writes wait and memory is reclaimed.
 const RECLAIM_POLLS: u64 = 2;
+/// The writes that are admitted during a shortage, only so that the revision advances.
+const UNBLOCKING_WRITE_BYTES: u64 = 64 << 10;
 
 #[derive(Clone, Copy)]
 struct Limits {
@@ -126,6 +128,13 @@ impl MemoryGuard {
         self.peak_bytes = node.store().peak_bytes();
         let shortage = self.assess(process_bytes, member_bytes, || ReaderBytes::total() + metrics.response_bytes());
         self.reclaim(node, refreshes);
+        // The shortage would never end if it stopped the write that lets a compaction drop deleted keys.
+        let fits_a_write =
+            |shortage: &Shortage| !shortage.includes_tmpfs() && shortage.used_bytes < shortage.limit_bytes;
+        if shortage.as_ref().is_some_and(fits_a_write) && node.store().compaction_awaits_write() {
+            node.storage().disk_space.write_budget.set_cap(UNBLOCKING_WRITE_BYTES);
+            return None;
+        }
         node.storage().disk_space.write_budget.set_cap(self.writable_bytes() / node.voters().len().max(1) as u64);
         shortage
     }

@@ -55,10 +55,10 @@ impl HashRange {
 
 fn checksum(index: &impl Entries, HashRange { compact_revision, at_rev, visible_at }: HashRange) -> u32 {
     let versions = iter_by_revision(index, |entry| {
-        let current = entry.version_at(visible_at).map(|version| version.revision());
+        let current = entry.live_at(visible_at).map(|version| version.revision());
         move |version: Version| {
             let revision = version.revision();
-            let is_retained = revision.main > compact_revision || (Some(revision) == current && !version.is_tombstone);
+            let is_retained = revision.main > compact_revision || Some(revision) == current;
             revision.main <= at_rev && is_retained
         }
     });

@@ -48,9 +48,10 @@ pub fn iter_by_revision<F: Fn(Version) -> bool>(
             if entry.newest_revision() < revisions.start {
                 return;
             }
-            let is_selected = select(entry);
+            // Most entries have no version in this run, and their filter may be expensive.
+            let mut is_selected = None;
             entry.for_each_version_in(&revisions, |version| {
-                if is_selected(version) {
+                if is_selected.get_or_insert_with(|| select(entry))(version) {
                     versions.push(version);
                 }
             });

@@ -4,14 +4,17 @@ use super::Store;
 
 /// The memory per lease that a manifest or an export takes to list and encode it.
 const LISTED_LEASE_BYTES: u64 = 96;
-/// A delete adds about 160 bytes for each leaf, which holds 32 to 64 short keys.
-const DELETE_BYTES_PER_KEY: u64 = 4;
+/// A delete adds about 160 bytes for each leaf, which holds 32 to 64 short keys. A compaction at its
+/// revision then stores the tombstones, which can be longer than the versions that they replace.
+const DELETE_BYTES_PER_KEY: u64 = 7;
 /// Long keys fill a leaf sooner, and their tombstones fill more blocks of a data file.
 const KEY_BYTES_PER_DELETE_BYTE: u64 = 64;
 /// Each lease adds this much to each leaf with one of its keys. The keys that it frees do not help,
 /// because they share their pages with those of other leases.
 const REVOKE_BYTES_PER_LEAF: u64 = 40;
 const KEYS_PER_LEAF: u64 = 32;
+/// Deleted keys are worth a compaction once they are 1/N of the live ones.
+const DELETED_KEYS_DIVISOR: u64 = 16;
 
 /// Memory usage in bytes. The block cache is excluded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -41,6 +44,14 @@ impl Store {
         let keys = data.index.live_keys();
         let revoke_bytes = leased_keys.min(lease_count * keys.div_ceil(KEYS_PER_LEAF)) * REVOKE_BYTES_PER_LEAF;
         revoke_bytes.max(keys * DELETE_BYTES_PER_KEY) + data.key_bytes / KEY_BYTES_PER_DELETE_BYTE
+    }
+
+    /// Returns true if many deleted keys cannot be compacted before the next write. As in etcd, a
+    /// compaction keeps the tombstones of its own revision.
+    pub fn compaction_awaits_write(&self) -> bool {
+        let data = self.data.read();
+        let deleted_keys = data.index.stale_keys().min(data.records.estimate_change_count(data.revision).into());
+        data.compact_revision == data.revision && deleted_keys > data.index.live_keys() / DELETED_KEYS_DIVISOR
     }
 
     /// Estimates memory usage by scanning the index, or a sample of a large one. The scan takes

@@ -63,3 +63,20 @@ fn reserve_covers_the_tombstones_of_interleaved_leases() {
     }
     assert!(memory(&restart(&store, &dir, false)) <= bytes_max);
 }
+
+#[test]
+fn tombstones_at_the_compacted_revision_await_a_write() {
+    let store = Store::new();
+    let steps = [
+        (put("a", ""), false),
+        (compact(2), false),
+        (delete("a", ""), false),
+        (compact(3), true),
+        (put("b", ""), false),
+    ];
+    for (command, awaits_write) in steps {
+        apply_ok(&store, &command);
+        compact_fully(&store, i64::MAX);
+        assert_eq!(store.compaction_awaits_write(), awaits_write, "{command:?}");
+    }
+}

@@ -124,6 +124,11 @@ impl KeyIndex {
         self.root.stats.live
     }
 
+    /// Returns the number of keys that are deleted or have older versions.
+    pub fn stale_keys(&self) -> u64 {
+        self.root.stats.stale
+    }
+
     /// Estimates the bytes used. Visits every entry of a small index, and a sample of a large one.
     pub fn memory_usage(&self) -> u64 {
         let step = if self.live_keys() > UNSAMPLED_KEYS_MAX.get() { LEAF_SAMPLE_INTERVAL } else { 1 };
