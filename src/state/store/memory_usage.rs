@@ -4,9 +4,8 @@ use super::Store;
 
 /// The memory per lease that a manifest or an export takes to list and encode it.
 const LISTED_LEASE_BYTES: u64 = 96;
-/// A delete adds about 160 bytes for each leaf, which holds 32 to 64 short keys. A compaction at its
-/// revision then stores the tombstones, which can be longer than the versions that they replace.
-const DELETE_BYTES_PER_KEY: u64 = 7;
+/// A delete adds about 160 bytes for each leaf, which holds 32 to 64 short keys.
+const DELETE_BYTES_PER_KEY: u64 = 4;
 /// Long keys fill a leaf sooner, and their tombstones fill more blocks of a data file.
 const KEY_BYTES_PER_DELETE_BYTE: u64 = 64;
 /// Each lease adds this much to each leaf with one of its keys. The keys that it frees do not help,

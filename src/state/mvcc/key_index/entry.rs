@@ -23,13 +23,16 @@ impl<'a> Entry<'a> {
     /// scans prefer [`Entry::newest_revision`].
     #[inline]
     pub fn newest(self) -> Version {
-        self.deleted_at().map_or_else(|| self.newest_stored(), |revision| self.tombstone(revision))
+        self.deleted_at()
+            .map(|revision| self.tombstone(revision))
+            .or_else(|| self.newest_stored())
+            .expect("an entry has a version")
     }
 
     /// Returns the revision of the newest version.
     #[inline]
     pub fn newest_revision(self) -> Revision {
-        self.deleted_at().unwrap_or_else(|| self.newest_stored().revision())
+        self.deleted_at().unwrap_or_else(|| self.newest().revision())
     }
 
     /// Returns the revision of the tombstone that follows the stored versions, if there is one.
@@ -43,9 +46,11 @@ impl<'a> Entry<'a> {
         Version::of(revision, true, &Record::tombstone(&self.key(), revision.main))
     }
 
+    /// Returns `None` if the entry has only its tombstone.
     #[inline]
-    pub(super) fn newest_stored(self) -> Version {
-        Version::decode(&mut self.leaf.versions.newest.get(self.pos)).expect("a leaf is well-formed")
+    pub(super) fn newest_stored(self) -> Option<Version> {
+        let mut encoded = self.leaf.versions.newest.get(self.pos);
+        (!encoded.is_empty()).then(|| Version::decode(&mut encoded).expect("a leaf is well-formed"))
     }
 
     #[inline]
@@ -62,7 +67,7 @@ impl<'a> Entry<'a> {
     /// Returns the newest version, unless the key is deleted.
     #[inline]
     pub fn live(self) -> Option<Version> {
-        self.is_live().then(|| self.newest_stored())
+        self.is_live().then(|| self.newest_stored())?
     }
 
     /// Returns the size of the newest record, or 0 if the key is deleted.
@@ -102,7 +107,7 @@ impl<'a> Entry<'a> {
         if let Some(deleted) = self.deleted_at().filter(|deleted| *deleted < revision) {
             return Some(self.tombstone(deleted));
         }
-        match self.newest_stored() {
+        match self.newest_stored()? {
             newest if newest.revision() < revision => Some(newest),
             _ => self.older()?.find_newest(|other| other < revision),
         }
@@ -120,7 +125,7 @@ impl<'a> Entry<'a> {
         let tombstone = self.deleted_at().map(|revision| self.tombstone(revision));
         tombstone
             .into_iter()
-            .chain([self.newest_stored()])
+            .chain(self.newest_stored())
             .chain(self.older().into_iter().flat_map(|older| older.iter(|_| true)))
     }
 
@@ -143,7 +148,7 @@ impl<'a> Entry<'a> {
 
     #[inline]
     fn for_each_stored_in(self, revisions: &Range<Revision>, mut visit: impl FnMut(Version)) {
-        let newest = self.newest_stored();
+        let Some(newest) = self.newest_stored() else { return };
         if revisions.contains(&newest.revision()) {
             visit(newest);
         }

@@ -1,6 +1,6 @@
 //! Leaf nodes of the key index: keys in order, each with its encoded newest version. Older versions
 //! are in a sparse side array, because most keys have none. A deletion only sets a bit, until the
-//! key is written again or compacted.
+//! key is written again.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -38,14 +38,14 @@ pub struct Leaf {
     pub versions: triomphe::Arc<StoredVersions>,
     /// Bit `i` is set if entry `i` exists at the latest revision, so that counting is a popcount.
     pub live: u64,
-    /// Invariant: the newest stored version of each of these entries is a put.
+    /// Invariant: the newest stored version of each of these entries is a put, if it has any.
     pub tombstones: Tombstones,
 }
 
 /// The versions of a leaf's entries, except for [`Leaf::tombstones`].
 #[derive(Clone, Debug, Default)]
 pub struct StoredVersions {
-    /// The newest version of each key.
+    /// The newest version of each key. It is empty if the key has only a tombstone.
     pub newest: Slices,
     /// Invariant: no element is empty.
     pub older: SparseArray<OlderVersions>,
@@ -182,7 +182,9 @@ impl Leaf {
 
     fn push_version(&mut self, pos: usize, version: &Version) {
         let StoredVersions { newest, older } = self.versions_mut();
-        older.get_or_default(pos).push(newest.get(pos));
+        if !newest.get(pos).is_empty() {
+            older.get_or_default(pos).push(newest.get(pos));
+        }
         self.set_newest(pos, version);
     }
 
@@ -199,7 +201,11 @@ impl Leaf {
         self.live = with_gap(self.live, pos);
         self.versions_mut().older.insert_gap(pos);
         self.tombstones.insert_gap(pos);
-        self.set_newest(pos, version);
+        if version.is_tombstone && *version == self.get(pos).tombstone(version.revision()) {
+            self.tombstones.insert(pos, version.revision());
+        } else {
+            self.set_newest(pos, version);
+        }
     }
 
     /// Inserts into a full leaf and returns the right half. Sequential inserts split at the
@@ -229,13 +235,13 @@ impl Leaf {
     pub fn compact(&mut self, at_rev: i64, garbage: &mut Garbage) {
         for pos in 0..self.len() {
             let entry = self.get(pos);
-            if let Some(revision) = entry.deleted_at().filter(|revision| revision.main <= at_rev) {
-                let tombstone = entry.tombstone(revision);
-                garbage.versions.push(entry.newest_stored());
-                self.tombstones.remove(pos);
-                self.set_newest(pos, &tombstone);
+            let deleted_at = entry.deleted_at().filter(|revision| revision.main <= at_rev);
+            let garbage_end = deleted_at.or_else(|| entry.garbage_end(at_rev));
+            if deleted_at.is_some() {
+                garbage.versions.extend(entry.newest_stored());
+                self.versions_mut().newest.set(pos, &[]);
             }
-            if let Some(end) = self.get(pos).garbage_end(at_rev)
+            if let Some(end) = garbage_end
                 && let Some(older) = self.versions_mut().older.get_mut(pos)
             {
                 older.remove_before(end, garbage);
