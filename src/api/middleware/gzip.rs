@@ -17,8 +17,8 @@ use tonic::{Code, Status};
 /// Size of the gRPC message prefix: a compression flag and a 4-byte length.
 const PREFIX_BYTES: usize = 5;
 /// Larger responses are sent uncompressed, which gRPC allows per message. Compressing them would
-/// block the I/O thread for too long.
-const DEFLATED_BYTES_MAX: usize = 256 << 10;
+/// block the I/O thread, and a stalled client would hold the whole message.
+const DEFLATED_BYTES_MAX: usize = 32 << 10;
 /// Limit on concatenated gzip members (RFC 1952), which Go accepts too. Real clients send one. An
 /// empty member is only 20 bytes but costs as much to decode as tens of kilobytes of data.
 const GZIP_MEMBERS_MAX: usize = 1024;
@@ -68,13 +68,19 @@ impl<B> GzipBody<B> {
                 Direction::Inflate { .. } => self.passthrough_bytes = PREFIX_BYTES + len,
                 Direction::Deflate => {
                     let message = self.buffer.split_to(PREFIX_BYTES + len);
+                    // Do not keep the message's buffer while the client reads.
+                    if self.buffer.is_empty() {
+                        self.buffer = BytesMut::new();
+                    }
                     return Ok(Some(deflate(&message[PREFIX_BYTES..])));
                 }
             }
         }
         let count = self.passthrough_bytes.min(self.buffer.len());
         self.passthrough_bytes -= count;
-        Ok((count > 0).then(|| self.buffer.split_to(count).freeze()))
+        let chunk =
+            if count == self.buffer.len() { std::mem::take(&mut self.buffer) } else { self.buffer.split_to(count) };
+        Ok((count > 0).then(|| chunk.freeze()))
     }
 }
 

@@ -144,6 +144,14 @@ impl RecordFetcher {
     }
 }
 
+/// Waits a millisecond after a failed attempt.
+fn sleep_if_none<T>(attempt: Option<T>) -> Option<T> {
+    if attempt.is_none() {
+        thread::sleep(Duration::from_millis(1));
+    }
+    attempt
+}
+
 impl RecordPeers for RecordFetcher {
     fn fetch(&self, wanted: &[Revision]) -> Fetched {
         let node = self.node.upgrade().ok_or(Unfetched::Offline)?;
@@ -155,7 +163,8 @@ impl RecordPeers for RecordFetcher {
             return Err(Unfetched::Offline);
         }
         peers.sort_by_cached_key(|peer| peer.time_since_response().unwrap_or(Duration::MAX));
-        let (view, is_unloaded) = node.store().try_view(LOCK_TIMEOUT).ok_or(Unfetched::Offline)?;
+        let mut attempts = (0..LOCK_TIMEOUT.as_millis()).map(|_| node.store().try_view());
+        let (view, is_unloaded) = attempts.find_map(sleep_if_none).ok_or(Unfetched::Offline)?;
         drop(node);
         if is_unloaded {
             return Err(Unfetched::Unavailable);

@@ -203,10 +203,10 @@ impl Store {
         view
     }
 
-    /// Like [`Store::view`], for a caller that may itself hold the store's lock. Returns `None` after
-    /// `timeout`. The view has no keys while they are [unloaded](unload), which the flag reports.
-    pub fn try_view(&self, timeout: std::time::Duration) -> Option<(View, bool)> {
-        self.data.try_read_for(timeout).map(|data| (data.view(), data.is_unloaded))
+    /// Like [`Store::view`], for a caller that may itself hold the store's lock. Returns `None` while
+    /// it is locked. The view has no keys while they are [unloaded](unload), which the flag reports.
+    pub fn try_view(&self) -> Option<(View, bool)> {
+        self.data.try_read().map(|data| (data.view(), data.is_unloaded))
     }
 
     /// Returns the current revision.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
-use super::reads::{Source, inline_budget};
+use super::reads::{SHORT_SORT_KEYS_MAX, Source, inline_budget};
 use crate::api::grpc::Error;
 use crate::api::grpc::limits::large_record::LargeRecord;
 use crate::api::grpc::limits::response_cache::Parked;
@@ -89,7 +89,8 @@ impl ListReader {
     async fn sort_on_pool(&mut self, source: &Arc<Source>) -> Result<(), Error> {
         let mut sorted = Self::new(self.cursor.clone());
         let shared_source = source.clone();
-        let sort = source.context.offload(true, move |budget| {
+        let is_long = self.cursor.keys_in_range(&source.view()?) > SHORT_SORT_KEYS_MAX;
+        let sort = source.context.offload(is_long, move |budget| {
             sorted.cursor.sort(&shared_source.view()?, budget);
             // A stalled client may not poll for the result.
             sorted.park_window(&shared_source);

@@ -28,7 +28,7 @@ mod reads;
 mod reply;
 mod stream;
 
-use reads::{ReadContext, inline_budget};
+use reads::{ReadContext, SHORT_SORT_KEYS_MAX, inline_budget};
 pub use reply::{Encoding, KvResponse, Reply};
 pub use stream::RangeStream;
 
@@ -101,8 +101,9 @@ impl Kv {
         let budget = inline_budget();
         let result = view.range_with_budget(request, &budget, self.reads.response_budget.frame_bytes());
         let (revision, mut response) = if budget.is_exhausted() {
+            let is_sorted =
+                range::is_sorted(request) && view.count(&request.key, &request.range_end) > SHORT_SORT_KEYS_MAX;
             drop((view, result));
-            let is_sorted = range::is_sorted(request);
             let request = request.clone();
             let read = self.reads.offload_new(is_sorted, move |context, view, budget| {
                 context.store.authorize_with(caller.as_ref(), |guard| guard.check_range(&request))?;

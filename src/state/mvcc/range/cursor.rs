@@ -64,6 +64,11 @@ impl Cursor {
         self.remaining
     }
 
+    /// Returns the number of keys that the range has in `view`, which approximates the work of a sort.
+    pub fn keys_in_range(&self, view: &View) -> i64 {
+        view.count(&self.selection.request.key, &self.selection.request.range_end)
+    }
+
     /// Returns true if the records have no values.
     pub fn is_keys_only(&self) -> bool {
         self.selection.request.keys_only

@@ -19,6 +19,7 @@ use crate::api::grpc::Error;
 use crate::api::grpc::limits::large_record::LargeRecord;
 use crate::proto::txn::{len_with_header, put_field_header};
 use crate::proto::{HasRecords, etcdserverpb as pb};
+use crate::raft;
 use crate::state::{self, List, Partial, View};
 
 /// A response that may lack records.
@@ -71,6 +72,11 @@ impl<M: KvResponse> Reply<M> {
         let inline = find(&budget);
         // Boxed so that this rare path does not enlarge every write's future.
         let found = if budget.is_exhausted() { Box::pin(context.offload(is_sorted, find)).await } else { inline };
+        // The command is applied, so the error must not say that it was rejected.
+        let found = found.map_err(|error| match error {
+            Error::Raft(raft::Error::TooManyRequests) => raft::Error::Timeout.into(),
+            error => error,
+        });
         let Partial { message, lists } = found?.fill(extract(response));
         Ok(Self { message, unread: (!lists.is_empty()).then_some(Unread { lists, source }) })
     }
