@@ -159,11 +159,12 @@ async fn memory_shortage_ends_a_running_sort() {
     crate::base::member_scope::standalone(async {
         let context = ReadContext::new(store(&[]), ResponseBudget::new(0));
         let endless = context.offload(true, |budget| {
-            crate::base::memory_budget::announce_shortage();
             while budget.charge(1) {}
             Ok(())
         });
-        assert_eq!(endless.await, Err(crate::raft::Error::TooManyRequests.into()));
+        let announce = async { crate::base::memory_budget::announce_shortage() };
+        let (result, ()) = futures_util::future::join(endless, announce).await;
+        assert_eq!(result, Err(crate::raft::Error::TooManyRequests.into()));
     })
     .await;
 }
