@@ -79,7 +79,7 @@ fn cost_breakdown(reader: Reader<'_>, request: &pb::TxnRequest) -> TxnCost {
         let operand_bytes = compare::operand_bytes(compare);
         let compare_steps =
             compare::estimate_steps(reader, KeyRange::new(&compare.key, &compare.range_end), operand_bytes);
-        TxnCost { compare_steps, operand_bytes, op_count: 1, ..TxnCost::default() }
+        TxnCost { compare_steps, operand_bytes, op_count: 1 }
     });
     let ops = request.success.iter().chain(&request.failure).filter_map(|op| op.request.as_ref());
     let ops = ops.map(|op| match op {
