@@ -95,7 +95,9 @@ pub fn exercise(store: &Store, dir: &Arc<DataFiles>) -> io::Result<()> {
     let _hash = store.hash_kv(0);
     records(store)?;
     let all = pb::RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() };
-    store.view().range(&all).unwrap().kvs.iter().try_for_each(|record| record.load().map(drop))?;
+    let view = store.view();
+    view.versions().try_for_each(|version| view.locate(version).load().map(drop))?;
+    view.range(&all).unwrap();
     store.apply(&Command::LeaseRevoke(pb::LeaseRevokeRequest { id: LEASE }));
     store.apply(&Command::Put(pb::PutRequest { key: "/b2".into(), ..Default::default() }));
     compact(store, store.revision());
