@@ -181,14 +181,18 @@ fn transcode<A: Message, B: Message + Default>(message: &A) -> B {
 async fn send(live: &Services, request: &Request) -> Result<Reply, Status> {
     let anonymous = Credentials::default();
     Ok(match request {
-        Request::Range(range) => {
-            call::of_range(transcode(&live.kv.range(&anonymous, &transcode(&call::range_of(range))).await?.load().await?))
+        Request::Range(range) => call::of_range(transcode(
+            &live.kv.range(&anonymous, &transcode(&call::range_of(range))).await?.load().await?,
+        )),
+        Request::Put(put) => {
+            call::of_put(transcode(&live.kv.put(&anonymous, transcode(&call::put_of(put))).await?.load().await?))
         }
-        Request::Put(put) => call::of_put(transcode(&live.kv.put(&anonymous, transcode(&call::put_of(put))).await?.load().await?)),
-        Request::Delete(delete) => {
-            call::of_delete(transcode(&live.kv.delete_range(&anonymous, transcode(&call::delete_of(delete))).await?.load().await?))
+        Request::Delete(delete) => call::of_delete(transcode(
+            &live.kv.delete_range(&anonymous, transcode(&call::delete_of(delete))).await?.load().await?,
+        )),
+        Request::Txn(txn) => {
+            call::of_txn(transcode(&live.kv.txn(&anonymous, transcode(&call::txn_of(txn))).await?.load().await?))
         }
-        Request::Txn(txn) => call::of_txn(transcode(&live.kv.txn(&anonymous, transcode(&call::txn_of(txn))).await?.load().await?)),
         Request::Compact(revision) => {
             let request = pb::CompactionRequest { revision: *revision, physical: false };
             at(live.kv.compact(&anonymous, request).await?.header)
