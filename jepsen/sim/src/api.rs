@@ -13,6 +13,7 @@ use kelson::proto::etcdserverpb as pb;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
+use crate::kv_service::KvService;
 use crate::monitor::Monitor;
 use crate::plan::Plan;
 use crate::services::Services;
@@ -104,7 +105,8 @@ pub async fn serve(api: Arc<Mutex<Api>>, slot: usize, live: Services, access: Ar
     let auth = pb::auth_server::AuthServer::new(grpc::auth::Auth::new(access.clone(), BCRYPT_COST, limits));
     let cluster = pb::cluster_server::ClusterServer::new(grpc::cluster::Cluster::new(access.clone()));
     let watch = pb::watch_server::WatchServer::new(grpc::watch::WatchService::new(live.hub, Some(access)));
-    let (kv, lease) = (pb::kv_server::KvServer::from_arc(live.kv), pb::lease_server::LeaseServer::from_arc(live.lease));
+    let kv = pb::kv_server::KvServer::new(KvService(live.kv));
+    let lease = pb::lease_server::LeaseServer::from_arc(live.lease);
     while let Some(call) = calls.recv().await {
         match call.method.split('/').next() {
             Some("KV") => tokio::spawn(call.run(kv.clone())),
