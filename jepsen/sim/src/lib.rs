@@ -8,7 +8,6 @@ pub mod determinism;
 pub mod disk;
 pub mod duplicator;
 pub mod invariant;
-mod kv_service;
 pub mod member;
 pub mod monitor;
 pub mod nemesis;

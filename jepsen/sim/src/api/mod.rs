@@ -1,6 +1,8 @@
 //! Runs the harness's `api` workload in the simulation. Its driver has a host of its own, so that it
 //! survives crashes, and passes each call to the gRPC services on a member's host.
 
+mod kv_service;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +15,7 @@ use kelson::proto::etcdserverpb as pb;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use crate::kv_service::KvService;
+use self::kv_service::KvService;
 use crate::monitor::Monitor;
 use crate::plan::Plan;
 use crate::services::Services;
