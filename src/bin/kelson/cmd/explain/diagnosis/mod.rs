@@ -70,6 +70,9 @@ const DAY_SECONDS: f64 = 86_400.0;
 const USAGE_RATIO_MAX: f64 = 0.8;
 /// A disk with a smaller fraction of free space is reported.
 const DISK_FREE_RATIO_MIN: f64 = 0.1;
+/// Such a disk is only a suggestion while its free space holds the quota this many times: once for
+/// the data, and once for the WAL or a snapshot.
+const FREE_QUOTAS_MIN: f64 = 2.0;
 /// Twice the default disk reserve. With less free space, a NOSPACE alarm is attributed to the disk.
 const LOW_DISK_BYTES: u64 = 128 << 20;
 /// A smaller database is not worth the pause that defragmentation causes.
@@ -151,7 +154,7 @@ fn diagnose(cluster: &Cluster, previous: &[Cluster], reports: &BTreeMap<String, 
         check_latency(&name, sample, previous, &mut findings);
         check_resources(&name, sample, previous, &mut findings);
         if let Some(member) = reports.get(&entry.endpoint) {
-            check_debug_report(&name, &member.report, &mut findings);
+            check_debug_report(&name, sample, &member.report, &mut findings);
         }
     }
     findings.0
@@ -674,15 +677,22 @@ fn check_resources(name: &str, sample: &Sample, previous: Option<&Sample>, findi
 }
 
 /// Checks the disks and settings in `/debug/report`, which only kelson serves.
-fn check_debug_report(name: &str, report: &Value, findings: &mut Findings) {
+fn check_debug_report(name: &str, sample: &Sample, report: &Value, findings: &mut Findings) {
+    let (_, quota) = quota_usage(sample);
     for disk in report["disks"].as_array().into_iter().flatten() {
         let [free, total] = ["free_bytes", "total_bytes"].map(|key| disk[key].as_u64().unwrap_or(0));
         if (free as f64) < total as f64 * DISK_FREE_RATIO_MIN {
             let directory = disk["directory"].as_str().unwrap_or_default();
-            findings.problem(
-                format!("{name}: the disk of {directory} has {} of {} left", byte_size(free), byte_size(total)),
-                "Writes are rejected before the disk is full. Free up space or use a larger disk",
-            );
+            let summary =
+                format!("{name}: the disk of {directory} has {} of {} left", byte_size(free), byte_size(total));
+            if quota > 0.0 && free.saturating_sub(LOW_DISK_BYTES) as f64 >= FREE_QUOTAS_MIN * quota {
+                findings.hint(summary, "That is enough for the quota, unless other programs take it");
+            } else {
+                findings.problem(
+                    summary,
+                    "Writes are rejected before the disk is full. Free up space or use a larger disk",
+                );
+            }
         }
     }
     if report["settings"]["unsafe-no-fsync"] == "true" {

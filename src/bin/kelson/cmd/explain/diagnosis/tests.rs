@@ -292,3 +292,14 @@ fn reports_alarms_low_space_and_backup_failures() {
     let reports = BTreeMap::from([("e1".to_owned(), MemberReport { report, backup })]);
     assert_eq!(summaries_with(|_| (), reports), ["! backups: no successful backup yet"]);
 }
+
+#[test]
+fn mostly_full_disk_is_a_problem_only_if_the_quota_may_not_fit() {
+    let disk = json!({ "directory": "/d", "free_bytes": 19_000_000_000_u64, "total_bytes": 271_000_000_000_u64 });
+    for (quota, mark) in [(2_000_000_000, ""), (10_000_000_000, "! "), (-1, "! ")] {
+        let report = MemberReport { report: json!({ "disks": [disk] }), backup: None };
+        let reports = BTreeMap::from([("e1".to_owned(), report)]);
+        let summaries = summaries_with(|members| status(&mut members[0]).db_size_quota = quota, reports);
+        assert!(summaries.contains(&format!("{mark}m1: the disk of /d has 19 GB of 271 GB left")), "{summaries:?}");
+    }
+}
