@@ -142,6 +142,9 @@ impl Chunk {
 
 /// Returns the next frame of a large record of `source`, and the rest if there is one.
 pub async fn next_piece(record: LargeRecord, source: &Source) -> Result<(Bytes, Option<LargeRecord>), Error> {
-    source.context.wait_for_index().await?;
-    record.next_frame(&source.context.response_budget, |version| Ok(source.view()?.locate(version))).await
+    let locate = |version| async move {
+        source.context.wait_for_index().await?;
+        Ok(source.view()?.locate(version))
+    };
+    record.next_frame(&source.context.response_budget, locate).await
 }

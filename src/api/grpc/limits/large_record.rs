@@ -38,15 +38,18 @@ impl LargeRecord {
     ///
     /// # Errors
     /// Fails if `locate` does, or if the record is unreadable.
-    pub async fn next_frame(
+    pub async fn next_frame<Located: Future<Output = Result<RecordRef, Error>>>(
         mut self,
         budget: &ResponseBudget,
-        locate: impl FnOnce(Version) -> Result<RecordRef, Error>,
+        locate: impl FnOnce(Version) -> Located,
     ) -> Result<(Bytes, Option<Self>), Error> {
         if let Some(bytes) = self.parked.take().and_then(Parked::take) {
             return Ok(self.split(bytes, budget));
         }
-        let record = locate(self.version)?;
+        if self.sent_bytes > 0 {
+            budget.cache().wait_to_reload(self.version.size as usize).await;
+        }
+        let record = locate(self.version).await?;
         if let Some(record) = record.try_load() {
             return Ok(self.split(Bytes::from_owner(RecordBytes(record)), budget));
         }

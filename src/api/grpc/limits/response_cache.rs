@@ -6,9 +6,15 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// The rate at which evicted records are read again. It takes a fraction of one core.
+const RELOAD_BYTES_PER_SECOND: f64 = 128e6;
+const RELOAD_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// The cache. Clones share state.
 #[derive(Clone, Debug)]
@@ -21,6 +27,7 @@ struct Entries {
     next_id: u64,
     /// The values by ID, and so oldest first.
     values: BTreeMap<u64, Bytes>,
+    next_reload: Option<Instant>,
 }
 
 /// A claim to a value in the cache. Dropping it frees the value.
@@ -39,6 +46,23 @@ impl ResponseCache {
     /// Returns the size of the parked values.
     pub fn bytes(&self) -> usize {
         self.0.lock().bytes
+    }
+
+    /// Waits for a turn to read an evicted record of `bytes` again. Without turns, active responses that
+    /// outnumber the cache's values would evict each other after every frame.
+    pub async fn wait_to_reload(&self, bytes: usize) {
+        let now = Instant::now();
+        let turn = self.reserve_turn(bytes, now);
+        if turn > now {
+            tokio::time::sleep_until(turn).await;
+        }
+    }
+
+    fn reserve_turn(&self, bytes: usize, now: Instant) -> Instant {
+        let mut entries = self.0.lock();
+        let turn = entries.next_reload.unwrap_or(now).clamp(now, now + RELOAD_DELAY_MAX);
+        entries.next_reload = Some(turn + Duration::from_secs_f64(bytes as f64 / RELOAD_BYTES_PER_SECOND));
+        turn
     }
 
     /// Parks `value`, which must not be a slice of a larger buffer.
@@ -80,6 +104,14 @@ impl Drop for Parked {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reloads_take_turns_with_a_bounded_delay() {
+        let cache = ResponseCache::new(10);
+        let now = Instant::now();
+        let delays = [(); 4].map(|()| cache.reserve_turn(RELOAD_BYTES_PER_SECOND as usize, now) - now);
+        assert_eq!(delays, [0, 1, 2, 2].map(Duration::from_secs));
+    }
 
     #[test]
     fn the_value_that_waited_longest_is_evicted() {
