@@ -118,8 +118,7 @@ impl<'a> Sorter<'a> {
                 candidates.push(Candidate { entry, rank: key.rank, ordinal: key.ordinal, slice: 0..0 });
             }
             if candidates.len() == candidates_max {
-                self.sort(&mut candidates)?;
-                candidates.truncate(wanted);
+                self.keep_first(&mut candidates, wanted)?;
                 cutoff = Some(self.sort_key(self.position(&candidates[wanted - 1]))?);
             }
             Some(())
@@ -169,11 +168,27 @@ impl<'a> Sorter<'a> {
         self.directed(a.rank.cmp(&b.rank).then_with(by_value)).then(a.ordinal.cmp(&b.ordinal))
     }
 
+    fn compare_ranks(&self, a: &Candidate<'_>, b: &Candidate<'_>) -> Ordering {
+        self.directed(a.rank.cmp(&b.rank)).then(a.ordinal.cmp(&b.ordinal))
+    }
+
+    /// Keeps the first `wanted` candidates. Only the last of them is sure to be in its place.
+    fn keep_first(&self, candidates: &mut Vec<Candidate<'_>>, wanted: usize) -> Option<()> {
+        if self.selection.request.sort_target() == SortTarget::Value {
+            self.sort(candidates)?;
+        } else {
+            self.reader.charge(sort_steps(candidates.len(), 0)).then_some(())?;
+            candidates.select_nth_unstable_by(wanted - 1, |a, b| self.compare_ranks(a, b));
+        }
+        candidates.truncate(wanted);
+        Some(())
+    }
+
     /// Puts `candidates` into the order of [`Sorter::compare`]. Values that begin alike are compared
     /// one slice at a time, as in an MSD radix sort.
     fn sort(&self, candidates: &mut [Candidate<'_>]) -> Option<()> {
         self.reader.charge(sort_steps(candidates.len(), 0)).then_some(())?;
-        candidates.sort_unstable_by(|a, b| self.directed(a.rank.cmp(&b.rank)).then(a.ordinal.cmp(&b.ordinal)));
+        candidates.sort_unstable_by(|a, b| self.compare_ranks(a, b));
         if self.selection.request.sort_target() != SortTarget::Value {
             return Some(());
         }
