@@ -30,6 +30,7 @@ use tonic::body::Body;
 
 use crate::api::grpc::limits::response_budget::{Charge, ResponseBudget};
 use crate::api::grpc::limits::slow_client::PROGRESS_BYTES_MIN;
+use crate::base::memory_budget;
 
 /// A stream that holds this much waits until all of it is written. That is two frames of a large
 /// response. They are still in the CPU cache when they are written, and the next two reuse their
@@ -51,6 +52,10 @@ const YIELD_AFTER_FRAMES: u32 = 8;
 /// A stream also yields after a single frame of this size, because encoding that many watch events
 /// takes milliseconds.
 const YIELD_FRAME_BYTES: usize = 128 << 10;
+
+/// In a memory shortage, a client that reads nothing for this long is stalled. It is less than the
+/// time for which the memory guard delays writes.
+const SHORTAGE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Minimum size of a frame that is indexed for zero-copy writes.
 const INDEXED_BYTES_MIN: usize = 16 << 10;
@@ -163,10 +168,31 @@ impl SendMonitor {
         (range.end <= frame.bytes.len()).then_some(FrameSlice { frame, range })
     }
 
-    /// Completes if the client reads neither its pending bytes nor [`PROGRESS_BYTES_MIN`] within
-    /// `timeout` while the response budget is exhausted. The caller then closes the connection,
-    /// because frames queued in `h2` cannot be reclaimed otherwise.
+    /// Completes if the client has stalled and the member needs the memory of its responses. The caller
+    /// then closes the connection, because frames queued in `h2` cannot be reclaimed otherwise.
     pub async fn wait_stalled(self, timeout: Duration) {
+        tokio::select! {
+            () = self.wait_stalled_over_budget(timeout) => {}
+            () = self.wait_stalled_in_shortage() => {}
+        }
+    }
+
+    /// Completes if the client reads nothing while unread responses are about to stop writes.
+    async fn wait_stalled_in_shortage(&self) {
+        loop {
+            memory_budget::shortage().await;
+            let is_significant = self.0.upgrade().is_some_and(|connection| connection.budget.is_significant());
+            let Some((1.., released, _)) = self.sample().filter(|_| is_significant) else { continue };
+            tokio::time::sleep(SHORTAGE_TIMEOUT).await;
+            if self.sample().is_some_and(|(_, released_now, _)| released_now == released) {
+                return;
+            }
+        }
+    }
+
+    /// Completes if the client reads neither its pending bytes nor [`PROGRESS_BYTES_MIN`] within
+    /// `timeout` while the response budget is exhausted.
+    async fn wait_stalled_over_budget(&self, timeout: Duration) {
         while let Some((held, released, was_full)) = self.sample() {
             tokio::time::sleep(timeout).await;
             if self.sample().is_some_and(|(_, released_now, is_full)| {
@@ -424,6 +450,26 @@ mod tests {
         limit.monitor().wait_stalled(timeout).await;
         drop(frame);
         assert!(tokio::time::timeout(10 * timeout, limit.monitor().wait_stalled(timeout)).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn memory_shortage_closes_only_a_connection_that_reads_nothing() {
+        crate::base::member_scope::standalone(async {
+            for is_reading in [false, true] {
+                let limit = SendLimit::new(ResponseBudget::new(4 * TRACKED_BYTES_MIN));
+                let mut frames = Vec::from([(); 2].map(|()| next(&mut body(&limit, TRACKED_BYTES_MIN)).unwrap()));
+                let mut stalled = std::pin::pin!(limit.monitor().wait_stalled(Duration::from_secs(3600)));
+                assert!(futures_util::poll!(&mut stalled).is_pending());
+                memory_budget::announce_shortage();
+                assert!(futures_util::poll!(&mut stalled).is_pending());
+                if is_reading {
+                    frames.pop();
+                }
+                tokio::time::sleep(2 * SHORTAGE_TIMEOUT).await;
+                assert_eq!(futures_util::poll!(&mut stalled).is_pending(), is_reading);
+            }
+        })
+        .await;
     }
 
     #[tokio::test]

@@ -21,7 +21,11 @@ const DEFAULT_LIMIT_BYTES: u64 = 1 << 30;
 /// The system's limit is read on one poll in this many, because that opens several files.
 const POLLS_PER_REFRESH: u64 = 8;
 /// A shortage is reported only after this many polls, in which writes wait and memory is reclaimed.
-const RECLAIM_POLLS: u64 = 2;
+const RECLAIM_POLLS: u64 = 4;
+/// From this one of those polls on, sorts fail and stalled connections are closed.
+const SHED_READERS_POLL: u64 = 2;
+/// A write keeps about this many times more memory while a long read pins the leaves that it replaces.
+const PINNED_COST_FACTOR: u64 = 4;
 /// The writes that are admitted during a shortage, only so that the revision advances.
 const UNBLOCKING_WRITE_BYTES: u64 = 64 << 10;
 
@@ -142,7 +146,11 @@ impl MemoryGuard {
     /// Returns the cost of the writes that the cluster may admit before the next poll. A small put that
     /// splits a leaf can keep about three times its cost.
     fn writable_bytes(&self) -> u64 {
-        if self.is_reclaiming() { 0 } else { (self.spare_bytes / 3).max(memory_budget::FLUSH.bytes() as u64) }
+        if self.is_reclaiming() {
+            return 0;
+        }
+        let bytes = (self.spare_bytes / 3).max(memory_budget::FLUSH.bytes() as u64);
+        if ReaderBytes::total() > 0 { bytes / PINNED_COST_FACTOR } else { bytes }
     }
 
     /// Returns true if there is a shortage that [`MemoryGuard::poll`] does not report yet.
@@ -169,7 +177,7 @@ impl MemoryGuard {
         if !views.is_empty() {
             blocking::drop_later(views);
         }
-        if self.low_polls == RECLAIM_POLLS {
+        if (SHED_READERS_POLL..=RECLAIM_POLLS).contains(&self.low_polls) {
             memory_budget::announce_shortage();
         }
         // This thread allocates the index and the history, so only it can release what others free.
@@ -203,7 +211,7 @@ impl MemoryGuard {
     ) -> Option<Shortage> {
         let mut shortage = self.compare(process_bytes, member_bytes);
         if shortage.is_some() {
-            // Readers may use half of the reserve. Beyond that, rejecting writes is better than a kill.
+            // Readers may use half of the reserve. Beyond that, `reclaim` sheds them.
             let reader_bytes = reader_bytes().min(memory_budget::RESERVE.for_limit(self.limits.member_bytes()) / 2);
             let without_readers = |bytes: u64| bytes.saturating_sub(reader_bytes);
             shortage = self.compare(without_readers(process_bytes), member_bytes.map(without_readers));

@@ -495,16 +495,16 @@ fn serve(stream: Stream, encrypted: Option<Option<ClientIdentity>>, context: Con
         if too_many_pings() {
             return Poll::Ready(Err("the client pings too often".into()));
         }
-        // A connection is polled when it exhausts the response budget. From then on, check its
-        // progress every minute.
-        if (slow_client.is_some() || response_budget.is_full())
+        // A connection is polled when it adds to the response budget. Once that is significant,
+        // watch its progress.
+        if (slow_client.is_some() || response_budget.is_significant())
             && slow_client
                 .get_or_insert_with(|| Box::pin(monitor.clone().wait_stalled(SLOW_CLIENT_TIMEOUT)))
                 .as_mut()
                 .poll(cx)
                 .is_ready()
         {
-            return Poll::Ready(Err("the client is not reading and the response budget is exhausted".into()));
+            return Poll::Ready(Err("the client is not reading and the memory for responses is exhausted".into()));
         }
         if backlog.as_mut().is_some_and(|backlog| backlog.poll_over_budget(cx).is_ready()) {
             return Poll::Ready(Err("the client's unprocessed requests exceed the request budget".into()));

@@ -88,6 +88,11 @@ impl ResponseBudget {
         self.bytes().saturating_add(bytes) <= self.0.bytes_max / 2
     }
 
+    /// Returns true if responses hold enough to matter in a memory shortage: a quarter of the budget.
+    pub fn is_significant(&self) -> bool {
+        self.bytes() >= self.0.bytes_max / 4
+    }
+
     /// Returns true if the budget is exhausted.
     pub fn is_full(&self) -> bool {
         self.bytes() >= self.0.bytes_max
