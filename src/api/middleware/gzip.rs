@@ -227,6 +227,15 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn stalled_response_keeps_no_buffer() {
+        for bytes in [DEFLATED_BYTES_MAX, 250_000] {
+            let mut body = GzipBody::new(Full::new(frame_message(0, &vec![7; bytes])), Direction::Deflate);
+            drop(body.frame().await.unwrap().unwrap());
+            assert!(!body.buffer.try_reclaim(1000));
+        }
+    }
+
+    #[tokio::test]
     async fn truncated_message_is_forwarded() {
         let truncated = frame_message(0, b"whole")[..7].to_vec();
         assert_eq!(transform(truncated.clone(), INFLATE).await.unwrap(), truncated);

@@ -17,7 +17,7 @@ use crate::state::{Hold, ReadBudget, Store, View, WaiterToken};
 const INLINE_STEPS: u64 = 11_000;
 const SCAN_THREADS: usize = 4;
 /// Each running sort takes up to about as much memory as the response cache.
-const SORT_THREADS: usize = 2;
+pub(super) const SORT_THREADS: usize = 2;
 /// A sort of up to this many keys counts as a scan, so that it does not wait for long sorts.
 pub const SHORT_SORT_KEYS_MAX: i64 = 20_000;
 const QUEUED_READS_MAX: usize = 4096;

@@ -11,6 +11,7 @@ use tonic::Code;
 use tonic::body::Body;
 
 use super::{ReadContext, Reply, pb};
+use crate::api::grpc::kv::reads::SORT_THREADS;
 use crate::api::grpc::limits::response_budget::ResponseBudget;
 use crate::api::middleware::response_body::{IntoBody, PREFIX_BYTES};
 use crate::persist::flush::flush;
@@ -23,11 +24,15 @@ fn put(key: usize, value: Vec<u8>) -> pb::PutRequest {
 
 /// Builds a flushed store with one key for each size.
 fn store(sizes: &[usize]) -> Arc<Store> {
+    store_in(sizes, &DataFiles::in_memory())
+}
+
+fn store_in(sizes: &[usize], files: &Arc<DataFiles>) -> Arc<Store> {
     let store = Store::new();
     for (key, size) in sizes.iter().enumerate() {
         store.apply(&Command::Put(put(key, vec![(key % 3) as u8; *size]))).0.response.unwrap();
     }
-    flush(&store, &store.unflushed(), &DataFiles::in_memory(), 0).unwrap();
+    flush(&store, &store.unflushed(), files, 0).unwrap();
     Arc::new(store)
 }
 
@@ -167,4 +172,71 @@ async fn memory_shortage_ends_a_running_sort() {
         assert_eq!(result, Err(crate::raft::Error::TooManyRequests.into()));
     })
     .await;
+}
+
+/// Occupies the pool of long sorts until the result is dropped.
+async fn occupy_sort_pool(context: &ReadContext) -> impl Sized + '_ {
+    let (started, mut starts) = tokio::sync::mpsc::channel(SORT_THREADS);
+    let sorts = (0..SORT_THREADS).map(|_| {
+        let started = started.clone();
+        context.offload(true, move |budget| {
+            started.try_send(()).unwrap();
+            while budget.charge(1) {
+                std::thread::yield_now();
+            }
+            Ok(())
+        })
+    });
+    let mut sorts = futures_util::future::join_all(sorts);
+    for _ in 0..SORT_THREADS {
+        tokio::select! {
+            _ = &mut sorts => unreachable!("the sorts are endless"),
+            _ = starts.recv() => {}
+        }
+    }
+    sorts
+}
+
+/// Returns a request that is too expensive to run inline on a store of large values.
+fn first_by_value() -> pb::RangeRequest {
+    pb::RangeRequest { sort_target: SortTarget::Value.into(), sort_order: SortOrder::Ascend.into(), limit: 5, ..all() }
+}
+
+#[tokio::test]
+async fn short_sort_does_not_wait_for_long_ones() {
+    let context = ReadContext::new(store(&[200_000; 100]), ResponseBudget::new(usize::MAX));
+    let expected = context.store.view().range(&first_by_value()).unwrap().encode_to_vec();
+    let _sorts = occupy_sort_pool(&context).await;
+    assert!(message(&[], list(&context, &first_by_value())).await == expected);
+}
+
+#[tokio::test]
+async fn applied_txn_is_never_reported_as_rejected() {
+    crate::base::member_scope::standalone(async {
+        let context = ReadContext::new(store(&[200_000; 100]), ResponseBudget::new(0));
+        let ops = [Request::RequestPut(put(0, vec![1])), Request::RequestRange(first_by_value())];
+        let success = ops.map(|request| pb::RequestOp { request: Some(request) }).into();
+        let txn = Command::Txn(pb::TxnRequest { success, ..Default::default() });
+        let response = context.store.apply_with_mode(&txn, ResponseMode::Deferred).0.response.unwrap();
+        let _sorts = occupy_sort_pool(&context).await;
+        let reply = Reply::<pb::TxnResponse>::from_applied(response, &context, |_| unreachable!());
+        let announce = async { crate::base::memory_budget::announce_shortage() };
+        let (result, ()) = futures_util::future::join(reply, announce).await;
+        assert_eq!(result.err(), Some(crate::raft::Error::Timeout.into()));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn unreadable_record_fails_the_body_before_its_trailers() {
+    for size in [500, 200_000] {
+        crate::base::member_scope::standalone(async {
+            let store = store_in(&[size; 10], &DataFiles::temporary(0));
+            let context = ReadContext::new(store, ResponseBudget::new(0));
+            let body = list(&context, &all());
+            std::fs::write(context.store.files()[0].path(), "").unwrap();
+            assert_eq!(body.collect().await.unwrap_err().code(), Code::Unavailable);
+        })
+        .await;
+    }
 }
