@@ -131,6 +131,20 @@ impl Applier {
         self.cluster_members.load_full()
     }
 
+    /// Releases the callers that wait for an entry: fails the pending commands and rejects new ones.
+    pub(super) fn close(&self) {
+        for batcher in &self.batchers {
+            batcher.close();
+        }
+        // Wake reads that wait for an entry, which may now never be applied.
+        self.progress.notify_waiters();
+    }
+
+    /// Returns true once the batcher of client commands is closed, as by [`Applier::close`].
+    pub(super) fn is_closed(&self) -> bool {
+        self.batchers[0].is_closed()
+    }
+
     fn publish_membership(&self, applied_state: &AppliedState) {
         self.sole_voter.store(is_sole_voter(&applied_state.membership, self.member_id), Ordering::Release);
         self.is_only_member.store(is_only_member(&applied_state.membership), Ordering::Release);

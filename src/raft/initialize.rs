@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{Node, POLL_INTERVAL, read_index, transport};
+use super::{Node, POLL_INTERVAL, reads, transport};
 use crate::persist::raft_types;
 use crate::proto::peer::ConfirmRequest;
 
@@ -15,12 +15,12 @@ impl Node {
     /// Campaigns immediately if this member is the only voter. Uses the log's membership, because
     /// nothing may be applied yet.
     async fn elect_if_sole_voter(&self) -> Result<(), openraft::errors::Fatal<raft_types::TypeConfig>> {
-        let me = BTreeSet::from([self.identity.member_id]);
-        let is_sole_voter = self.raft.with_raft_state(move |state| {
+        let me = BTreeSet::from([self.replica.identity.member_id]);
+        let is_sole_voter = self.replica.raft.with_raft_state(move |state| {
             let membership = state.membership_state.effective().membership();
-            membership.voter_ids().next().is_some() && read_index::is_quorum(membership, &me)
+            membership.voter_ids().next().is_some() && reads::is_quorum(membership, &me)
         });
-        if is_sole_voter.await? { self.raft.trigger().elect(false).await } else { Ok(()) }
+        if is_sole_voter.await? { self.replica.raft.trigger().elect(false).await } else { Ok(()) }
     }
 
     /// Initializes a new cluster, or elects a restarted sole voter.
@@ -28,8 +28,8 @@ impl Node {
     /// To avoid split votes, the member with the lowest ID initializes a new cluster as soon as it
     /// reaches a quorum. The other members do so after a grace period, in case that member is down.
     pub(super) async fn initialize(self: Arc<Self>) {
-        let me = self.identity.member_id;
-        let initialized = match self.raft.is_initialized().await {
+        let me = self.replica.identity.member_id;
+        let initialized = match self.replica.raft.is_initialized().await {
             Ok(initialized) => initialized,
             // `Node::failed` reports the cause.
             Err(error) => return tracing::error!(%error, "raft stopped during startup"),
@@ -40,14 +40,17 @@ impl Node {
             }
             return;
         }
-        let members = &self.options.initial_members;
+        let members = &self.replica.options.initial_members;
         if members.is_empty() {
             // This member joins an existing cluster, whose leader will contact it.
             return;
         }
         // Hold the peers, because no membership keeps them alive yet.
-        let others: Vec<_> =
-            members.iter().filter(|(id, _)| **id != me).map(|(&id, info)| self.peers.get_or_add(id, info)).collect();
+        let others: Vec<_> = members
+            .iter()
+            .filter(|(id, _)| **id != me)
+            .map(|(&id, info)| self.replica.peers.get_or_add(id, info))
+            .collect();
         let is_first = members.keys().next() == Some(&me);
         let grace_period = self.election_timeout() * GRACE_ELECTION_TIMEOUTS;
         let wait = tokio::time::timeout(grace_period, async {
@@ -62,7 +65,7 @@ impl Node {
         if wait.await.is_err() {
             tracing::info!("not all members of the new cluster are reachable yet");
         }
-        match self.raft.initialize(members.clone()).await {
+        match self.replica.raft.initialize(members.clone()).await {
             Ok(()) => {}
             // A leader got here first, and its membership takes precedence.
             Err(openraft::errors::RaftError::APIError(error)) => {

@@ -21,21 +21,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{ChangeMembers, Precondition};
 
+use super::guards::hang_monitor::HangMonitor;
+use super::leader_transfer::LeaderTransfer;
+use super::leadership::LeaderTracker;
+use super::reads::Reads;
+use super::replica::{HEALTH_INTERVAL, Replica};
 use super::transport::CallError;
-use super::{Leadership, Node, error};
+use super::{Leadership, error};
 use crate::config::{Url, ids};
 use crate::logging::field_list;
 use crate::metrics::AutopilotAction;
 use crate::persist::raft_types::{LogId, MemberInfo, Membership};
 use crate::proto::{etcdserverpb as pb, peer};
 
-/// Time for which a member must be continuously connected to count as healthy (etcd's
-/// `HealthInterval`).
-pub(super) const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before retrying a change that is blocked by another change.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval between checks for automatic promotion. Matches the other wakeups of an idle member.
@@ -139,7 +140,7 @@ pub struct AppliedChange {
     pub index: u64,
 }
 
-/// The member that [`Node::substitute`] brings in.
+/// The member that [`MembershipChanges::substitute`] brings in.
 pub(crate) enum Incoming {
     /// A new learner, under a new ID.
     New(MemberInfo),
@@ -147,7 +148,35 @@ pub(crate) enum Incoming {
     Promoted(u64),
 }
 
-impl Node {
+/// Validates and makes membership changes, and owns the lock that serializes them.
+pub(super) struct MembershipChanges {
+    replica: Arc<Replica>,
+    tracker: Arc<LeaderTracker>,
+    reads: Arc<Reads>,
+    hang_monitor: Arc<HangMonitor>,
+    transfer: Arc<LeaderTransfer>,
+    /// Held while the membership is checked and changed.
+    membership_lock: tokio::sync::Mutex<()>,
+}
+
+impl MembershipChanges {
+    pub fn new(
+        replica: &Arc<Replica>,
+        tracker: &Arc<LeaderTracker>,
+        reads: &Arc<Reads>,
+        hang_monitor: &Arc<HangMonitor>,
+        transfer: &Arc<LeaderTransfer>,
+    ) -> Self {
+        Self {
+            replica: replica.clone(),
+            tracker: tracker.clone(),
+            reads: reads.clone(),
+            hang_monitor: hang_monitor.clone(),
+            transfer: transfer.clone(),
+            membership_lock: tokio::sync::Mutex::new(()),
+        }
+    }
+
     /// Submits a change to the leader and waits until it is applied locally. Does not wait for the
     /// local apply of this member's own removal.
     ///
@@ -157,22 +186,26 @@ impl Node {
         let operation = async {
             let changed = self.submit_change(&change).await?;
             // A member never receives the entry that removes it.
-            if change != Change::Remove(self.identity.member_id) {
-                self.await_applied_index(changed.index).await?;
+            if change != Change::Remove(self.replica.identity.member_id) {
+                self.replica.await_applied_index(changed.index).await?;
             }
             Ok(changed)
         };
-        tokio::time::timeout(self.request_timeout(), operation).await.unwrap_or(Err(error::Error::Timeout.into()))
+        tokio::time::timeout(self.replica.request_timeout(), operation)
+            .await
+            .unwrap_or(Err(error::Error::Timeout.into()))
     }
 
     async fn submit_change(&self, change: &Change) -> Result<AppliedChange, ChangeError> {
-        let before = self.members();
+        let before = self.replica.members();
         // Set if a leader may have made the change but its response was lost.
         let mut may_have_applied = false;
         loop {
-            let Leadership { leader, .. } = self.leadership();
+            let Leadership { leader, .. } = self.tracker.leadership();
             let attempt = match leader {
-                Some(leader) if leader == self.identity.member_id => self.change_as_leader(change.clone()).await,
+                Some(leader) if leader == self.replica.identity.member_id => {
+                    self.change_as_leader(change.clone()).await
+                }
                 Some(leader) => self.forward_change(leader, change).await,
                 None => Ok(None),
             };
@@ -187,25 +220,25 @@ impl Node {
                 (Err(ChangeError::Refused(Error::NotFound)), Change::Remove(_)) if may_have_applied => {}
                 (Err(ChangeError::Refused(rejection)), _) if may_have_applied => {
                     // The retry may have been rejected only because the first attempt succeeded.
-                    self.read_barrier().await?;
+                    self.reads.read_barrier().await?;
                     return self.find_applied_change(change, &before).ok_or(rejection.into());
                 }
                 (Err(error), _) => return Err(error),
             }
             if let Change::Remove(id) = *change
                 && may_have_applied
-                && self.is_removed(id)
+                && self.replica.is_removed(id)
             {
-                return Ok(AppliedChange { added: None, index: self.applier.applied_index() });
+                return Ok(AppliedChange { added: None, index: self.replica.applier.applied_index() });
             }
-            self.await_leader_change(RETRY_INTERVAL).await;
+            self.tracker.await_leader_change(RETRY_INTERVAL).await;
         }
     }
 
     /// Returns the result of `change` if the current membership reflects it. `before` is the member
     /// list before the first attempt.
     fn find_applied_change(&self, change: &Change, before: &[pb::Member]) -> Option<AppliedChange> {
-        let members = self.members();
+        let members = self.replica.members();
         let has = |id: u64, predicate: &dyn Fn(&pb::Member) -> bool| find_member(&members, id).is_ok_and(predicate);
         let mut added = None;
         let is_applied = match change {
@@ -216,23 +249,23 @@ impl Node {
                 added = members.iter().filter(is_new).find(matches_request).cloned();
                 added.is_some()
             }
-            Change::Remove(id) => self.is_removed(*id),
+            Change::Remove(id) => self.replica.is_removed(*id),
             Change::Update { id, peer_urls } => has(*id, &|member| member.peer_ur_ls == *peer_urls),
             Change::Promote(id) => has(*id, &|member| !member.is_learner),
-            Change::MoveLeader(to) => self.leadership().leader == Some(*to),
+            Change::MoveLeader(to) => self.tracker.leadership().leader == Some(*to),
         };
-        is_applied.then(|| AppliedChange { added, index: self.applier.applied_index() })
+        is_applied.then(|| AppliedChange { added, index: self.replica.applier.applied_index() })
     }
 
     /// Forwards a change to `leader`. Returns `None` if the change was definitely not made, because
     /// that member is unreachable or not the leader.
     async fn forward_change(&self, leader: u64, change: &Change) -> Result<Option<AppliedChange>, ChangeError> {
-        let Some(peer) = self.peers.get(leader) else { return Ok(None) };
+        let Some(peer) = self.replica.peers.get(leader) else { return Ok(None) };
         let request = peer::ChangeRequest { envelope: peer.envelope(), change: Some(to_wire(change.clone())) };
-        let mut leadership = self.leadership.subscribe();
+        let mut leadership = self.tracker.watch_leadership();
         let response = tokio::select! {
             biased;
-            response = peer.call_control(self.request_timeout(), &request) => response,
+            response = peer.call_control(self.replica.request_timeout(), &request) => response,
             // Keep waiting while there is no leader: the old leader may recover, and there is no
             // other member to ask.
             _ = leadership.wait_for(|current| current.leader.is_some_and(|next| next != leader)) => {
@@ -255,8 +288,8 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the change is rejected or cannot be replicated.
-    pub(crate) async fn change_as_leader(&self, change: Change) -> Result<Option<AppliedChange>, ChangeError> {
-        if !self.is_leader() {
+    pub async fn change_as_leader(&self, change: Change) -> Result<Option<AppliedChange>, ChangeError> {
+        if !self.tracker.is_leader() {
             return Ok(None);
         }
         if let Change::MoveLeader(to) = change {
@@ -274,6 +307,17 @@ impl Node {
             self.count_promotion(&changed);
         }
         changed
+    }
+
+    async fn move_leader(&self, to: u64) -> Result<AppliedChange, ChangeError> {
+        // The target must be a Raft voter. A member that awaits automatic promotion looks like a
+        // voter to clients but cannot be elected, so the leader would reject writes forever.
+        if !self.replica.voters().contains(&to) {
+            return Err(Error::BadTransferee.into());
+        }
+        let index = self.replica.applier.applied_index();
+        self.transfer.transfer_to(to).await?;
+        Ok(AppliedChange { added: None, index })
     }
 
     async fn commit_change(&self, change: Change) -> Result<Option<AppliedChange>, ChangeError> {
@@ -296,19 +340,19 @@ impl Node {
             WriteOutcome::Applied(index) => index,
             WriteOutcome::Joint(id) => self.await_final_config(id).await,
         };
-        self.await_applied_index(index).await?;
+        self.replica.await_applied_index(index).await?;
         Ok(Some(AppliedChange { added, index }))
     }
 
     /// Returns the log ID of the applied membership, or `None` while it is joint.
-    pub(crate) fn membership_id(&self) -> Option<LogId> {
-        let applied = self.applier.cluster_members();
+    pub fn membership_id(&self) -> Option<LogId> {
+        let applied = self.replica.applier.cluster_members();
         applied.membership.log_id().filter(|_| !is_joint(applied.membership.membership()))
     }
 
     /// Returns true if the last membership entry in the log, committed or not, is at `id`.
-    pub(crate) async fn is_latest_membership(&self, id: LogId) -> Result<bool, error::Error> {
-        let latest = self.raft.with_raft_state(|state| *state.membership_state.effective().log_id());
+    pub async fn is_latest_membership(&self, id: LogId) -> Result<bool, error::Error> {
+        let latest = self.replica.raft.with_raft_state(|state| *state.membership_state.effective().log_id());
         Ok(latest.await.map_err(|error| error::Error::Fatal(error.to_string()))? == Some(id))
     }
 
@@ -321,7 +365,7 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the outcome is unknown.
-    pub(crate) async fn substitute(
+    pub async fn substitute(
         &self,
         base: LogId,
         outgoing: Option<u64>,
@@ -333,7 +377,7 @@ impl Node {
         }
         let (id, addition) = match incoming {
             Incoming::New(info) => {
-                let id = self.new_member_id(&info.peer_urls, &self.members());
+                let id = self.new_member_id(&info.peer_urls, &self.replica.members());
                 (id, ChangeMembers::AddNodes(BTreeMap::from([(id, info)])))
             }
             Incoming::Promoted(id) => {
@@ -352,7 +396,7 @@ impl Node {
     /// Updates the promotion metrics as etcd does: on the leader, labelled with the client-facing
     /// error text.
     fn count_promotion(&self, changed: &Result<Option<AppliedChange>, ChangeError>) {
-        let server = &self.meter().metrics.server;
+        let server = &self.replica.meter().metrics.server;
         match changed {
             Ok(Some(_)) => server.learner_promote_successes.inc(),
             Ok(None) => {}
@@ -362,7 +406,7 @@ impl Node {
 
     /// Validates `change`. Returns the corresponding openraft operation and the new member, if any.
     fn validate_change(&self, change: Change) -> Result<(ChangeMembers<u64, MemberInfo>, Option<pb::Member>), Error> {
-        let members = self.members();
+        let members = self.replica.members();
         Ok(match change {
             Change::Add { peer_urls, is_learner } => {
                 self.check_add(&members, &peer_urls, is_learner)?;
@@ -375,7 +419,7 @@ impl Node {
             Change::Update { id, peer_urls } => {
                 find_member(&members, id)?;
                 check_urls_unused(&peer_urls, members.iter().filter(|other| other.id != id))?;
-                let becomes_voter = self.becomes_voter(id);
+                let becomes_voter = self.replica.becomes_voter(id);
                 let info = MemberInfo { peer_urls, becomes_voter };
                 (ChangeMembers::SetNodes(BTreeMap::from([(id, info)])), None)
             }
@@ -395,16 +439,16 @@ impl Node {
     /// the membership.
     async fn await_stable_membership(&self) -> Result<Option<LogId>, error::Error> {
         loop {
-            let newest = self.raft.with_raft_state(|state| {
+            let newest = self.replica.raft.with_raft_state(|state| {
                 let newest = state.membership_state.effective();
                 (*newest.log_id(), is_joint(newest.membership()))
             });
             let (id, is_joint) = newest.await.map_err(|error| error::Error::Fatal(error.to_string()))?;
             let Some(id) = id else { return Ok(None) };
-            while self.is_leader() && self.applier.applied_index() < id.index {
-                self.await_leader_change(RETRY_INTERVAL).await;
+            while self.tracker.is_leader() && self.replica.applier.applied_index() < id.index {
+                self.tracker.await_leader_change(RETRY_INTERVAL).await;
             }
-            if !self.is_leader() || self.is_removed(self.identity.member_id) {
+            if !self.tracker.is_leader() || self.replica.is_removed(self.replica.identity.member_id) {
                 return Ok(None);
             }
             if !is_joint {
@@ -427,7 +471,7 @@ impl Node {
         base: LogId,
     ) -> Result<WriteOutcome, error::Error> {
         let precondition = Precondition::LastMembershipLogId { last_membership_log_id: Some(base) };
-        match self.raft.change_membership_if(changes.clone(), false, [precondition]).await {
+        match self.replica.raft.change_membership_if(changes.clone(), false, [precondition]).await {
             Ok(written) => Ok(WriteOutcome::Applied(written.log_id.index)),
             Err(RaftError::APIError(
                 ClientWriteError::ForwardToLeader(_)
@@ -437,7 +481,7 @@ impl Node {
                 // The error does not say which of the two entries was rejected. The applied
                 // membership does, because the joint entry is applied before the final entry is
                 // written.
-                let cluster_members = self.applier.cluster_members();
+                let cluster_members = self.replica.applier.cluster_members();
                 let applied = cluster_members.membership.log_id().filter(|id| *id != base);
                 Ok(match applied.filter(|_| reflects_change(cluster_members.membership.membership(), &changes)) {
                     Some(id) => WriteOutcome::Joint(id),
@@ -454,7 +498,7 @@ impl Node {
     async fn await_final_config(&self, id: LogId) -> u64 {
         loop {
             {
-                let cluster_members = self.applier.cluster_members();
+                let cluster_members = self.replica.applier.cluster_members();
                 match cluster_members.membership.log_id() {
                     Some(newest) if *newest != id || !is_joint(cluster_members.membership.membership()) => {
                         return newest.index;
@@ -462,12 +506,12 @@ impl Node {
                     _ => {}
                 }
             }
-            self.await_leader_change(RETRY_INTERVAL).await;
+            self.tracker.await_leader_change(RETRY_INTERVAL).await;
         }
     }
 
     fn check_add(&self, members: &[pb::Member], urls: &[String], is_learner: bool) -> Result<(), Error> {
-        if self.options.strict_reconfig_check {
+        if self.replica.options.strict_reconfig_check {
             self.check_quorum_after_add(members, is_learner).inspect_err(|error| {
                 let reason = match error {
                     Error::Unhealthy => {
@@ -481,7 +525,7 @@ impl Node {
         }
         check_urls_unused(urls, members.iter())?;
         let learners = members.iter().filter(|member| member.is_learner).count();
-        if is_learner && learners >= self.options.max_learners { Err(Error::TooManyLearners) } else { Ok(()) }
+        if is_learner && learners >= self.replica.options.max_learners { Err(Error::TooManyLearners) } else { Ok(()) }
     }
 
     /// Checks that a quorum remains after adding a member that is not running yet.
@@ -503,7 +547,7 @@ impl Node {
     /// Logs a rejected change with etcd's message.
     fn log_rejected_change(&self, action: &str, key: &str, requested: &str, reason: &str, error: Error) {
         let fields = [
-            ("local-member-id", format!("{:x}", self.identity.member_id).into()),
+            ("local-member-id", format!("{:x}", self.replica.identity.member_id).into()),
             (key, requested.into()),
             ("error", format!("etcdserver: {error}").into()),
         ];
@@ -517,7 +561,7 @@ impl Node {
             if others.is_empty() {
                 return Err(Error::NotEnoughStarted);
             }
-            if self.options.strict_reconfig_check {
+            if self.replica.options.strict_reconfig_check {
                 self.check_quorum_after_remove(members, &others, id).inspect_err(|error| {
                     let reason = match error {
                         Error::Unhealthy => {
@@ -534,7 +578,11 @@ impl Node {
 
     fn removal_of(&self, id: u64) -> ChangeMembers<u64, MemberInfo> {
         let ids = BTreeSet::from([id]);
-        if self.voters().contains(&id) { ChangeMembers::RemoveVoters(ids) } else { ChangeMembers::RemoveNodes(ids) }
+        if self.replica.voters().contains(&id) {
+            ChangeMembers::RemoveVoters(ids)
+        } else {
+            ChangeMembers::RemoveNodes(ids)
+        }
     }
 
     /// Checks that a quorum remains after removing voter `id`.
@@ -543,10 +591,10 @@ impl Node {
             return Err(Error::NotEnoughStarted);
         }
         // A member that is down is not part of the active quorum, so removing it is safe.
-        let is_down =
-            id != self.identity.member_id && self.peers.get(id).is_none_or(|peer| peer.connected_for().is_none());
+        let is_down = id != self.replica.identity.member_id
+            && self.replica.peers.get(id).is_none_or(|peer| peer.connected_for().is_none());
         // A member with a hung disk may still be needed, unless the others have a quorum.
-        if is_down || self.is_disk_hung(id) && self.count_connected(others) >= quorum(others.len() + 1) {
+        if is_down || self.hang_monitor.is_disk_hung(id) && self.count_connected(others) >= quorum(others.len() + 1) {
             return Ok(());
         }
         let voters: Vec<_> = members.iter().filter(|member| !member.is_learner).collect();
@@ -558,11 +606,11 @@ impl Node {
         if !member.is_learner {
             return Err(Error::NotLearner);
         }
-        let (last, matched) = self.replication_progress(id);
+        let (last, matched) = self.replica.replication_progress(id);
         if !is_started(member) || matched.is_none_or(|matched| matched * 100 < last * READY_PERCENT) {
             return Err(Error::LearnerNotReady);
         }
-        if self.options.strict_reconfig_check {
+        if self.replica.options.strict_reconfig_check {
             let voters: Vec<_> = members.iter().filter(|member| !member.is_learner).collect();
             // The learner counts as started, because it has the log.
             let started = voters.iter().filter(|member| is_started(member)).count() + 1;
@@ -573,16 +621,9 @@ impl Node {
         Ok(())
     }
 
-    /// Returns the leader's last index and the match index of member `id`.
-    pub(crate) fn replication_progress(&self, id: u64) -> (u64, Option<u64>) {
-        let metrics = self.raft.metrics().borrow_watched().clone();
-        let matched = metrics.replication.and_then(|replication| replication.get(&id).copied().flatten());
-        (metrics.last_log_index.unwrap_or(0), matched.map(|matched| matched.index))
-    }
-
     /// Returns true if all other voters have been connected long enough for a membership change.
     pub fn is_fully_connected(&self) -> bool {
-        let members = self.members();
+        let members = self.replica.members();
         let voters: Vec<_> = members.iter().filter(|member| !member.is_learner).collect();
         self.count_connected(&voters) == voters.len()
     }
@@ -590,28 +631,17 @@ impl Node {
     /// Counts the `members` that have been connected long enough to be healthy, and have a working
     /// disk. This member is always connected.
     fn count_connected(&self, members: &[&pb::Member]) -> usize {
-        let min_duration = HEALTH_INTERVAL.min(self.election_timeout() * 5);
+        let min_duration = HEALTH_INTERVAL.min(self.replica.election_timeout() * 5);
         let is_connected = |id: u64| {
-            id == self.identity.member_id
-                || self.peers.get(id).and_then(|peer| peer.connected_for()).is_some_and(|time| time > min_duration)
+            id == self.replica.identity.member_id
+                || self
+                    .replica
+                    .peers
+                    .get(id)
+                    .and_then(|peer| peer.connected_for())
+                    .is_some_and(|time| time > min_duration)
         };
-        members.iter().filter(|member| is_connected(member.id) && !self.is_disk_hung(member.id)).count()
-    }
-
-    /// Returns the voter IDs of the applied membership.
-    pub(crate) fn voters(&self) -> BTreeSet<u64> {
-        self.applier.cluster_members().membership.voter_ids().collect()
-    }
-
-    /// Returns the voters whose promotion is complete, which excludes those that a joint
-    /// configuration adds.
-    pub(crate) fn established_voters(&self) -> BTreeSet<u64> {
-        let applied = self.applier.cluster_members();
-        applied.membership.membership().get_joint_config().first().cloned().unwrap_or_default()
-    }
-
-    pub(crate) fn becomes_voter(&self, id: u64) -> bool {
-        self.applier.cluster_members().membership.get_node(&id).is_some_and(|info| info.becomes_voter)
+        members.iter().filter(|member| is_connected(member.id) && !self.hang_monitor.is_disk_hung(member.id)).count()
     }
 
     /// Derives a member ID from the URLs and the time, as etcd does. Advances the time while the ID
@@ -619,17 +649,17 @@ impl Node {
     /// within a second, and peers reject a removed ID.
     fn new_member_id(&self, peer_urls: &[String], members: &[pb::Member]) -> u64 {
         let urls: Vec<Url> = peer_urls.iter().filter_map(|text| Url::parse(text).ok()).collect();
-        let now = i64::try_from(self.meter().clock.unix_millis() / 1000).unwrap_or(i64::MAX);
-        let mut ids =
-            (0..).map(|offset| ids::member_id(&urls, &self.options.cluster_token, Some(now.saturating_add(offset))));
-        let is_free = |id: &u64| !self.is_removed(*id) && members.iter().all(|member| member.id != *id);
+        let now = i64::try_from(self.replica.meter().clock.unix_millis() / 1000).unwrap_or(i64::MAX);
+        let mut ids = (0..)
+            .map(|offset| ids::member_id(&urls, &self.replica.options.cluster_token, Some(now.saturating_add(offset))));
+        let is_free = |id: &u64| !self.replica.is_removed(*id) && members.iter().all(|member| member.id != *id);
         ids.find(is_free).expect("the sequence of IDs is unbounded")
     }
 
     /// Sets whether learner `id` may restart with an empty log. By default, openraft assumes that a
     /// match index never decreases, and would send that learner nothing it can append.
     async fn allow_log_revert(&self, id: u64, allow: bool) {
-        let reason = match self.raft.trigger().allow_next_revert(&id, allow).await {
+        let reason = match self.replica.raft.trigger().allow_next_revert(&id, allow).await {
             Ok(Ok(())) => return,
             Ok(Err(error)) => error.to_string(),
             Err(error) => error.to_string(),
@@ -640,15 +670,15 @@ impl Node {
 
     /// Promotes members that were added as voters once they have started and caught up, and
     /// completes unfinished joint configurations. Runs on every member but acts only on the leader.
-    pub(super) async fn run_promotions(self: Arc<Self>) {
+    pub async fn run_promotions(&self) {
         loop {
-            let target = self.applier.applied_index();
-            tokio::time::sleep(self.meter().clock.until_next(PROMOTE_INTERVAL)).await;
-            if !self.is_leader() {
+            let target = self.replica.applier.applied_index();
+            tokio::time::sleep(self.replica.meter().clock.until_next(PROMOTE_INTERVAL)).await;
+            if !self.tracker.is_leader() {
                 continue;
             }
             let (in_joint_config, learners) = {
-                let cluster_members = self.applier.cluster_members();
+                let cluster_members = self.replica.applier.cluster_members();
                 let voters: BTreeSet<u64> = cluster_members.membership.voter_ids().collect();
                 let learners = cluster_members.membership.nodes().filter(|(id, _)| !voters.contains(id));
                 let learners: Vec<(u64, bool)> = learners.map(|(id, info)| (*id, info.becomes_voter)).collect();
@@ -661,8 +691,8 @@ impl Node {
                 }
             }
             for (id, becomes_voter) in learners {
-                let (_, Some(matched)) = self.replication_progress(id) else { continue };
-                if !self.store().members().iter().any(|member| member.id == id && is_started(member)) {
+                let (_, Some(matched)) = self.replica.replication_progress(id) else { continue };
+                if !self.replica.store().members().iter().any(|member| member.id == id && is_started(member)) {
                     self.allow_log_revert(id, true).await;
                     continue;
                 }
@@ -671,7 +701,7 @@ impl Node {
                 }
                 match self.auto_promote(id).await {
                     Ok(WriteOutcome::Applied(_)) => {
-                        self.meter().metrics.autopilot.count(AutopilotAction::Promote);
+                        self.replica.meter().metrics.autopilot.count(AutopilotAction::Promote);
                         tracing::info!(member = format!("{id:x}"), "promoted a new member to voter")
                     }
                     Ok(WriteOutcome::Joint(_) | WriteOutcome::Rejected) => {}
@@ -687,7 +717,7 @@ impl Node {
     async fn auto_promote(&self, id: u64) -> Result<WriteOutcome, error::Error> {
         let _guard = self.membership_lock.lock().await;
         let Some(base) = self.await_stable_membership().await? else { return Ok(WriteOutcome::Rejected) };
-        if !self.becomes_voter(id) || self.voters().contains(&id) {
+        if !self.replica.becomes_voter(id) || self.replica.voters().contains(&id) {
             return Ok(WriteOutcome::Rejected);
         }
         self.allow_log_revert(id, false).await;
@@ -696,9 +726,9 @@ impl Node {
 
     /// Writes only the joint configuration of a removal, like a leader that is deposed midway.
     #[cfg(test)]
-    pub(crate) async fn begin_removal(&self, id: u64) {
+    pub async fn begin_removal(&self, id: u64) {
         let (before, nodes) = {
-            let cluster_members = self.applier.cluster_members();
+            let cluster_members = self.replica.applier.cluster_members();
             let nodes: BTreeMap<u64, MemberInfo> =
                 cluster_members.membership.nodes().map(|(id, info)| (*id, info.clone())).collect();
             (cluster_members.membership.voter_ids().collect::<BTreeSet<u64>>(), nodes)
@@ -706,7 +736,7 @@ impl Node {
         let after = before.iter().copied().filter(|other| *other != id).collect();
         let joint = Membership::new(vec![before, after], nodes).expect("every voter has its node");
         let payload = openraft::EntryPayload::Blank;
-        self.raft.append_membership(joint, payload, []).await.expect("this member is the leader");
+        self.replica.raft.append_membership(joint, payload, []).await.expect("this member is the leader");
     }
 }
 

@@ -8,11 +8,12 @@ pub mod batcher;
 mod change_logging;
 pub mod cluster_records;
 pub mod error;
+mod exit;
+mod facade;
 pub mod force_new_cluster;
 mod forward;
 pub mod guards;
 mod initialize;
-mod leader_check;
 mod leader_transfer;
 mod leadership;
 pub mod log_store;
@@ -22,18 +23,20 @@ pub mod network;
 mod options;
 pub mod peer_handler;
 pub mod quota;
-mod read_index;
+mod reads;
+mod replica;
 pub mod resync;
 #[cfg(feature = "simulation")]
 pub mod sim_observer;
+mod snapshot_install;
 pub mod state_machine;
+mod supervisor;
 #[cfg(test)]
 mod tests;
 pub mod transport;
 
 use std::any::Any;
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -41,34 +44,46 @@ use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::watch as channel;
 
 use crate::base::clock::Clock;
-use crate::base::member_scope;
 use crate::base::task::{self, Task};
+use crate::base::{member_scope, rounds};
 use crate::metrics::Metrics;
+use crate::persist::Storage;
 use crate::persist::applied_state::AppliedState;
 use crate::persist::flusher::Flusher;
-use crate::persist::raft_types::{self, TypeConfig};
+use crate::persist::raft_types::TypeConfig;
 use crate::persist::snapshot::Snapshots;
 use crate::persist::wal_readers::WalReaders;
-use crate::persist::{Storage, write_stall};
 use crate::proto::etcdserverpb as pb;
-use crate::state::auth::Caller;
-use crate::state::command::FIRST_ENTRY_FORMAT;
-use crate::state::{ApplyResult, Command, Store};
+use crate::state::Store;
 use crate::storage::disk_space::DiskSpace;
 use crate::storage::wal::Wal;
 use crate::watch::Hub;
 use applier::Applier;
 use batcher::Batcher;
+use exit::Exit;
+use forward::Proposer;
 use guards::divergence::DivergenceGuard;
+use guards::handshake::Handshakes;
+use guards::hang_monitor::HangMonitor;
 use guards::member_files::MemberFiles;
+use guards::peer_auth::PeerAuth;
 use guards::restored_member::RestoreGuard;
+use guards::rollback::RollbackGuard;
 use guards::slow_votes::SlowVotes;
+use leader_transfer::LeaderTransfer;
+use leadership::LeaderTracker;
+use leadership::elections::Elections;
 use log_store::LogStore;
+use membership::MembershipChanges;
 use metrics::Meter;
 use network::Network;
 use options::raft_config;
 use quota::Quota;
-use read_index::ReadIndex;
+use reads::Reads;
+use reads::leader_check::LeaderChecks;
+use replica::Replica;
+use resync::ResyncServer;
+use snapshot_install::SnapshotInstaller;
 use state_machine::StateMachine;
 use transport::lineage::Lineage;
 use transport::restore_digest::Origin;
@@ -96,8 +111,6 @@ const TERM_JUMP_MAX: u64 = 1 << 32;
 /// Interval between round-trip probes of all peers, like etcd's prober. A new peer triggers a probe
 /// immediately.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum delay that a write stall adds to a proposal.
-const WRITE_STALL_MAX: Duration = Duration::from_millis(100);
 
 /// This member's IDs and current term, as reported in every response header.
 #[derive(Debug)]
@@ -244,48 +257,27 @@ pub struct Status {
 }
 
 /// The local member of a Raft group.
+///
+/// Each component keeps its state in private fields, and holds only components that are listed
+/// before it, never the node. The node runs their tasks and the steps that span several of them.
 pub struct Node {
-    options: Options,
-    identity: Arc<Identity>,
-    raft: Raft,
-    applier: Arc<Applier>,
-    /// Batches client proposals.
-    batcher: Arc<Batcher>,
-    /// Batches proposals that only the leader may make.
-    leader_batcher: Arc<Batcher>,
-    log_store: LogStore,
-    storage: Arc<Storage>,
-    resync_limits: resync::ResyncLimits,
-    /// Held while a received snapshot is loaded and installed, because each one puts a full state
-    /// in memory.
-    install_permit: Arc<tokio::sync::Semaphore>,
-    peers: Arc<Peers>,
+    replica: Arc<Replica>,
     divergence_guard: DivergenceGuard,
-    read_index: ReadIndex,
-    leader_checks: leader_check::LeaderChecks,
-    leadership: channel::Sender<Leadership>,
-    /// Clock time of the last message from a leader, in milliseconds plus one. 0 means never.
-    leader_contact_ms: Arc<AtomicU64>,
-    /// Last log index at the time this member was last observed to become the leader.
-    leader_start_index: AtomicU64,
-    /// Held while the membership is checked and changed.
-    membership_lock: tokio::sync::Mutex<()>,
-    /// Earliest time of the next member list query to peers. Locked during a query.
-    next_member_query: tokio::sync::Mutex<Duration>,
-    /// See [`Node::suggest_contacts`].
-    suggested_contacts: parking_lot::Mutex<Vec<Vec<String>>>,
-    /// Set once the startup handshakes are complete. Vote requests wait for this.
-    handshakes_done: channel::Sender<bool>,
-    /// Signalled by each handshake that a peer starts.
-    handshake_received: tokio::sync::Notify,
-    /// The reason why this member must exit, once there is one.
-    exit_reason: channel::Sender<Option<String>>,
-    /// Clock time at which this member last took part in a leadership transfer.
-    transfer_seen_at: parking_lot::Mutex<Option<Duration>>,
-    hang: channel::Sender<Option<Hang>>,
+    exit: Arc<Exit>,
+    tracker: Arc<LeaderTracker>,
+    elections: Arc<Elections>,
+    reads: Arc<Reads>,
+    leader_checks: LeaderChecks,
+    proposer: Arc<Proposer>,
+    hang_monitor: Arc<HangMonitor>,
+    transfer: Arc<LeaderTransfer>,
+    membership: MembershipChanges,
+    rollback_guard: Arc<RollbackGuard>,
+    handshakes: Handshakes,
+    peer_auth: PeerAuth,
     slow_votes: SlowVotes,
-    /// See [`Node::disable_elections`].
-    may_campaign: AtomicBool,
+    installer: SnapshotInstaller,
+    resync: ResyncServer,
     /// The state of `autopilot`, whose type belongs to a higher layer.
     pub(crate) autopilot: OnceLock<Box<dyn Any + Send + Sync>>,
     tasks: parking_lot::Mutex<Vec<Task<()>>>,
@@ -347,9 +339,6 @@ impl Node {
         let raft = Raft::new(parts.identity.member_id, Arc::new(config), network, log_store.clone(), state_machine)
             .await
             .map_err(|error| fatal(&error))?;
-        let (read_index, reads) = ReadIndex::new();
-        let (leader_checks, check_queue) = leader_check::LeaderChecks::new();
-        let divergence_guard = DivergenceGuard::new(applier.clone(), log_store.clone());
         let storage = Arc::new(Storage {
             state: applier.state.clone(),
             wal: parts.wal,
@@ -360,74 +349,86 @@ impl Node {
             corrupt_wal_index: AtomicU64::new(0),
             wal_readers: WalReaders::default(),
         });
+        let replica = Arc::new(Replica { options, identity: parts.identity, raft, applier, log_store, storage, peers });
+        resync::records::RecordFetcher::attach(replica.storage.snapshots.dir(), Arc::downgrade(&replica));
+        Ok(Self::assemble(replica, batcher, leader_batcher, session))
+    }
+
+    /// Creates the components and starts their tasks.
+    fn assemble(replica: Arc<Replica>, batcher: Arc<Batcher>, leader_batcher: Arc<Batcher>, session: u64) -> Arc<Self> {
+        let (read_sender, read_queue) = rounds::queue();
+        let (check_sender, check_queue) = rounds::queue();
+        let divergence_guard = DivergenceGuard::new(replica.applier.clone(), replica.log_store.clone());
+        let exit = Arc::new(Exit::new(&replica));
+        let tracker = Arc::new(LeaderTracker::new(&replica));
+        let elections = Arc::new(Elections::new(&replica));
+        let reads = Arc::new(Reads::new(&replica, &tracker, read_sender));
+        let leader_checks = LeaderChecks::new(&replica, &tracker, &reads, check_sender);
+        let proposer =
+            Arc::new(Proposer::new(&replica, &tracker, &reads, divergence_guard.clone(), batcher, leader_batcher));
+        let hang_monitor = Arc::new(HangMonitor::new(&replica, &exit, &tracker));
+        let transfer = Arc::new(LeaderTransfer::new(&replica, &tracker, &hang_monitor));
+        let membership = MembershipChanges::new(&replica, &tracker, &reads, &hang_monitor, &transfer);
+        let rollback_guard = Arc::new(RollbackGuard::new(&replica, &exit, &elections));
+        let handshakes = Handshakes::new(&replica, &tracker, &rollback_guard);
+        let peer_auth = PeerAuth::new(&replica, &rollback_guard);
+        let slow_votes = SlowVotes::new(&replica, &elections);
+        let installer = SnapshotInstaller::new(&replica);
+        let resync = ResyncServer::new(&replica, &proposer);
         let node = Arc::new(Self {
-            storage,
-            raft,
-            applier,
-            batcher,
-            leader_batcher,
-            log_store,
-            resync_limits: resync::ResyncLimits::default(),
-            install_permit: Arc::new(tokio::sync::Semaphore::new(1)),
-            identity: parts.identity,
-            peers,
+            replica,
             divergence_guard,
-            read_index,
+            exit,
+            tracker,
+            elections,
+            reads,
             leader_checks,
-            leadership: channel::channel(Leadership::default()).0,
-            leader_contact_ms: Arc::new(AtomicU64::new(0)),
-            leader_start_index: AtomicU64::new(0),
-            membership_lock: tokio::sync::Mutex::new(()),
-            next_member_query: tokio::sync::Mutex::default(),
-            suggested_contacts: parking_lot::Mutex::default(),
-            handshake_received: tokio::sync::Notify::new(),
-            handshakes_done: channel::Sender::new(false),
-            exit_reason: channel::channel(None).0,
-            transfer_seen_at: parking_lot::Mutex::new(None),
-            hang: channel::Sender::new(None),
-            slow_votes: SlowVotes::default(),
-            may_campaign: AtomicBool::new(true),
+            proposer,
+            hang_monitor,
+            transfer,
+            membership,
+            rollback_guard,
+            handshakes,
+            peer_auth,
+            slow_votes,
+            installer,
+            resync,
             autopilot: OnceLock::new(),
             tasks: parking_lot::Mutex::new(Vec::new()),
-            options,
         });
-        resync::records::RecordFetcher::attach(node.storage.snapshots.dir(), Arc::downgrade(&node));
-        node.spawn_tasks(reads, check_queue);
-        node.spawn(node.clone().run_history(session));
-        Ok(node)
+        node.spawn_tasks(session, read_queue, check_queue);
+        node
     }
 
     fn spawn_tasks(
         self: &Arc<Self>,
-        reads: tokio::sync::mpsc::Receiver<read_index::ReadWaiter>,
-        check_queue: leader_check::CheckQueue,
+        session: u64,
+        read_queue: tokio::sync::mpsc::Receiver<reads::ReadWaiter>,
+        check_queue: tokio::sync::mpsc::Receiver<reads::leader_check::Waiter>,
     ) {
-        let node = self.clone();
-        self.spawn(async move {
-            // During a write stall, apply may pause per entry, so more entries only add delay.
-            let may_overlap = || node.write_stall().is_none();
-            node.batcher.run(may_overlap, |sequence, proposal| node.deliver(sequence, proposal)).await;
-        });
-        let node = self.clone();
-        self.spawn(async move {
-            // These batches must never be proposed again, and without overlap none is overtaken.
-            node.leader_batcher.run(|| false, |_, proposal| node.deliver_as_leader(proposal)).await;
-        });
-        self.spawn(self.clone().run_slow_votes());
+        self.spawn_with(|node| async move { node.proposer.run_batches().await });
+        self.spawn_with(|node| async move { node.proposer.run_leader_batches().await });
+        self.spawn_with(|node| async move { node.slow_votes.run_slow_votes().await });
         self.spawn(self.clone().initialize());
         self.spawn(self.clone().run_leadership());
-        self.spawn(self.clone().run_read_rounds(reads));
-        self.spawn(self.clone().run_leader_checks(check_queue));
-        self.spawn(self.clone().run_promotions());
+        self.spawn_with(|node| async move { node.reads.run_read_rounds(read_queue).await });
+        self.spawn_with(|node| async move { node.leader_checks.run_leader_checks(check_queue).await });
+        self.spawn_with(|node| async move { node.membership.run_promotions().await });
         self.spawn(self.clone().run_removal_checks());
         self.spawn(self.clone().run_probes());
         self.spawn(self.clone().run_quota());
-        self.spawn(self.clone().run_handshakes());
-        self.spawn(self.clone().run_backoff_resets());
-        self.spawn(self.clone().run_ack_reports());
-        self.spawn(self.clone().run_rollbacks());
-        self.spawn(self.clone().run_hang_monitor());
-        self.spawn(self.clone().run_hang_transfers());
+        self.spawn_with(|node| async move { node.handshakes.run_handshakes().await });
+        self.spawn_with(|node| async move { node.handshakes.run_backoff_resets().await });
+        self.spawn_with(|node| async move { node.rollback_guard.run_ack_reports().await });
+        self.spawn_with(|node| async move { node.rollback_guard.run_rollbacks().await });
+        self.spawn_with(|node| async move { node.hang_monitor.run_hang_monitor().await });
+        self.spawn_with(|node| async move { node.transfer.run_hang_transfers().await });
+        self.spawn(self.clone().run_history(session));
+    }
+
+    /// Spawns a task that keeps the node alive until [`Node::shutdown`].
+    fn spawn_with<F: Future<Output = ()> + Send + 'static>(self: &Arc<Self>, task: impl FnOnce(Arc<Self>) -> F) {
+        self.spawn(task(self.clone()));
     }
 
     /// Runs `task` on the current runtime. [`Node::shutdown`] aborts it after Raft has stopped and
@@ -440,36 +441,15 @@ impl Node {
     /// other, which matters because a new leader only counts peers as healthy after they have been
     /// connected for a while.
     async fn run_probes(self: Arc<Self>) {
-        let (mut leadership, mut new_peers) = (self.watch_leadership(), self.peers.watch_new_peers());
+        let (mut leadership, mut new_peers) = (self.watch_leadership(), self.replica.peers.watch_new_peers());
         // Wait for a leader first. Most members of a new cluster may not be up yet, and each failed
         // probe would log a warning.
         tokio::time::timeout(PROBE_INTERVAL, leadership.wait_for(|now| now.leader.is_some())).await.ok();
         loop {
             new_peers.mark_unchanged();
-            self.peers.probe().await;
+            self.replica.peers.probe().await;
             tokio::time::timeout(PROBE_INTERVAL, new_peers.changed()).await.ok();
         }
-    }
-
-    /// Waits until there is a leader and this member has applied everything committed before the
-    /// call. Listeners opened afterwards serve no stale state.
-    ///
-    /// # Errors
-    /// [`Error::Stopped`] if the node shuts down.
-    pub async fn ready(&self) -> Result<(), Error> {
-        let round = self.read_index.next_round().await?;
-        self.await_applied_index(round.index).await
-    }
-
-    /// Waits until the entry at `index` is applied locally.
-    async fn await_applied_index(&self, index: u64) -> Result<(), Error> {
-        self.await_applied(|| self.applier.applied_index() >= index).await
-    }
-
-    /// Waits until an entry of `term` or a later term is applied locally, which shows that a quorum
-    /// follows that term's leader.
-    async fn await_applied_term(&self, term: u64) -> Result<(), Error> {
-        self.await_applied(|| self.applier.applied_term() >= term).await
     }
 
     /// Waits while the keys of an installed snapshot are loaded, during which [`Store::view`] blocks.
@@ -479,194 +459,45 @@ impl Node {
     pub async fn wait_for_index(&self) -> Result<(), Error> {
         if self.store().is_unloaded() {
             // Boxed to keep this rare path out of every read's future.
-            Box::pin(self.await_applied(|| !self.store().is_unloaded())).await?;
+            Box::pin(self.replica.await_applied(|| !self.store().is_unloaded())).await?;
         }
         Ok(())
     }
 
-    async fn await_applied(&self, is_reached: impl Fn() -> bool) -> Result<(), Error> {
-        loop {
-            let progress = self.applier.progress.notified();
-            if is_reached() {
-                return Ok(());
-            }
-            if self.batcher.is_closed() {
-                return Err(Error::Stopped);
-            }
-            progress.await;
-        }
-    }
-
-    /// Replicates a command and waits until it is applied.
-    ///
-    /// # Errors
-    /// Each [`Error`] variant documents whether the command may still have been applied.
-    pub async fn propose(&self, command: Command) -> Result<ApplyResult, Error> {
-        let (op, started) = (metrics::op(&command), self.meter().clock.now());
-        let format = command.entry_format();
-        if format > FIRST_ENTRY_FORMAT {
-            // Boxed to keep this rare path out of every write's future.
-            Box::pin(self.check_entry_format(format)).await?;
-        }
-        if let Some(delay) = self.write_stall() {
-            // Boxed to keep this rare path out of every write's future.
-            Box::pin(tokio::time::sleep(delay)).await;
-        }
-        let result = self.batcher.add(&command, self.store().estimate_cost(&command));
-        drop(command);
-        let outcome = match result {
-            Ok(result) => self.await_result(result).await,
-            Err(error) => Err(error),
-        };
-        self.meter().record_proposal(op, started, &outcome);
-        outcome
-    }
-
     /// Sets the memory left before writes are rejected. Unflushed history may use a fraction of it.
     pub fn set_spare_memory(&self, bytes: u64) {
-        self.applier.spare_bytes.store(bytes, Ordering::Relaxed);
-    }
-
-    /// Returns the delay for a write if history grows faster than the flusher writes it. The
-    /// delay grows with the excess until the two rates match.
-    fn write_stall(&self) -> Option<Duration> {
-        let (history_limit, heap_bytes) = (self.options.history_bytes?, self.store().unflushed_bytes());
-        let allowed =
-            write_stall::write_stall_bytes(history_limit, heap_bytes, self.applier.spare_bytes.load(Ordering::Relaxed));
-        let excess = heap_bytes.checked_sub(allowed)?;
-
-        Some(WRITE_STALL_MAX.mul_f64((excess as f64 / allowed as f64).min(1.0)))
-    }
-
-    /// Like [`Node::propose`], but requires uninterrupted leadership until the command is in the
-    /// log. Used for decisions based on leader-local state, such as lease expiry.
-    ///
-    /// # Errors
-    /// [`Error::NotLeader`], or any error of [`Node::propose`].
-    pub async fn propose_as_leader(&self, command: Command) -> Result<ApplyResult, Error> {
-        if !self.is_leader() {
-            return Err(Error::NotLeader);
-        }
-        // The entry format check is not possible here: leadership could change while it waits for
-        // peers.
-        debug_assert_eq!(command.entry_format(), FIRST_ENTRY_FORMAT, "leader-only commands use the first format");
-        let auth_enabled = self.store().auth().is_enabled();
-        let command = if auth_enabled { Command::WithCaller(Box::new((Caller::Cluster, command))) } else { command };
-        let (op, started) = (metrics::op(&command), self.meter().clock.now());
-        let result = self.leader_batcher.add(&command, self.store().estimate_cost(&command))?;
-        let outcome = self.await_result(result).await;
-        self.meter().record_proposal(op, started, &outcome);
-        outcome
-    }
-
-    async fn await_result(
-        &self,
-        result: tokio::sync::oneshot::Receiver<Result<ApplyResult, Error>>,
-    ) -> Result<ApplyResult, Error> {
-        match tokio::time::timeout(self.request_timeout(), result).await {
-            Ok(Ok(result)) => result,
-            Ok(Err(_)) => Err(Error::Stopped),
-            Err(_) => Err(Error::Timeout),
-        }
-    }
-
-    /// Waits until the local state includes everything committed before the call, so that a
-    /// subsequent read is linearizable.
-    ///
-    /// A single-member cluster skips the ReadIndex round; `read_index` explains why that is safe.
-    ///
-    /// # Errors
-    /// [`Error::Timeout`] if no leader confirms its leadership in time, [`Error::TooManyRequests`]
-    /// or [`Error::Stopped`].
-    pub async fn read_barrier(&self) -> Result<(), Error> {
-        if self.can_skip_read_index() {
-            return Ok(());
-        }
-        let started = self.meter().clock.now();
-        let outcome = tokio::time::timeout(self.request_timeout(), self.ready()).await.unwrap_or(Err(Error::Timeout));
-        self.meter().record_read_index(started, &outcome);
-        outcome
-    }
-
-    /// Returns 5 s plus two election timeouts, like etcd's `ReqTimeout`.
-    pub fn request_timeout(&self) -> Duration {
-        Duration::from_millis(5000 + 2 * self.options.election_timeout_ms)
-    }
-
-    /// Returns the replicated state, for reading.
-    pub fn store(&self) -> &Arc<Store> {
-        &self.applier.state.store
+        self.replica.applier.spare_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// Returns a response header for `revision`.
     pub fn header(&self, revision: i64) -> pb::ResponseHeader {
-        self.identity.header(revision)
+        self.replica.identity.header(revision)
     }
 
     /// Returns this member's current Raft status.
     pub fn status(&self) -> Status {
-        let committed = self.raft.data_metrics().borrow_watched().cluster_committed;
-        let applied_index = self.applier.applied_index();
+        let committed = self.replica.raft.data_metrics().borrow_watched().cluster_committed;
+        let applied_index = self.replica.applier.applied_index();
         let Leadership { leader, term, .. } = self.leadership();
         Status {
-            member_id: self.identity.member_id,
-            cluster_id: self.identity.cluster_id,
+            member_id: self.replica.identity.member_id,
+            cluster_id: self.replica.identity.cluster_id,
             leader,
             term,
             committed_index: committed.map_or(0, |id| id.index).max(applied_index),
             applied_index,
-            is_learner: self.applier.is_learner.load(Ordering::Acquire),
+            is_learner: self.replica.applier.is_learner.load(Ordering::Acquire),
         }
-    }
-
-    /// Returns the members: the peer URLs from the applied membership, joined with the names and
-    /// client URLs that the members published.
-    pub fn members(&self) -> Vec<pb::Member> {
-        self.members_of(self.applier.cluster_members().membership.membership())
-    }
-
-    fn members_of(&self, membership: &raft_types::Membership) -> Vec<pb::Member> {
-        let published: BTreeMap<u64, pb::Member> =
-            self.store().members().into_iter().map(|member| (member.id, member)).collect();
-        let voters: Vec<u64> = membership.voter_ids().collect();
-        let members = membership.nodes().map(|(id, info)| {
-            let mut member = published.get(id).cloned().unwrap_or_default();
-            member.id = *id;
-            member.peer_ur_ls = info.peer_urls.clone();
-            member.is_learner = !voters.contains(id) && !info.becomes_voter;
-            member
-        });
-        members.collect()
-    }
-
-    /// Returns true if this member is the leader and has applied all entries of earlier terms.
-    pub fn is_leader(&self) -> bool {
-        self.leadership().is_leading
     }
 
     /// Returns true if this member is a learner.
     pub fn is_learner(&self) -> bool {
-        self.applier.is_learner.load(Ordering::Acquire)
-    }
-
-    /// Returns the leader's peer, if another member is the leader.
-    pub fn leader_peer(&self) -> Option<Arc<transport::Peer>> {
-        self.peers.get(self.leadership().leader?)
+        self.replica.applier.is_learner.load(Ordering::Acquire)
     }
 
     /// Returns the transport to the other members.
     pub fn peers(&self) -> &Arc<Peers> {
-        &self.peers
-    }
-
-    /// Returns the number of commands waiting to be applied.
-    pub fn proposals_pending(&self) -> usize {
-        self.batcher.waiting() + self.leader_batcher.waiting()
-    }
-
-    /// Returns the metrics recorder and its clock.
-    pub fn meter(&self) -> &Meter {
-        &self.applier.meter
+        &self.replica.peers
     }
 
     /// Returns the bytes in use, which count against the quota, for `Maintenance.Status` and
@@ -678,34 +509,17 @@ impl Node {
 
     /// Returns the member's storage.
     pub fn storage(&self) -> &Arc<Storage> {
-        &self.storage
+        &self.replica.storage
     }
 
     /// Returns the watch hub, to which applied entries publish their events.
     pub fn hub(&self) -> &Arc<Hub> {
-        &self.applier.hub
+        &self.replica.applier.hub
     }
 
     /// Returns the options that the node was started with.
     pub fn options(&self) -> &Options {
-        &self.options
-    }
-
-    /// Returns the IDs of the voters and learners in the applied membership, in ascending order.
-    pub fn member_ids(&self) -> Vec<u64> {
-        self.applier.cluster_members().membership.nodes().map(|(&id, _)| id).collect()
-    }
-
-    /// Requests a snapshot and a purge, even if none is due.
-    ///
-    /// # Errors
-    /// Returns [`Error::Stopped`] if the node has stopped.
-    pub async fn snapshot_now(&self) -> Result<(), Error> {
-        if self.batcher.is_closed() {
-            return Err(Error::Stopped);
-        }
-        self.storage.snapshot_requested.notify_one();
-        Ok(())
+        &self.replica.options
     }
 
     /// Makes Raft adopt the newest finished snapshot, so that it can send it to followers.
@@ -713,7 +527,7 @@ impl Node {
     /// # Errors
     /// Fails if Raft has stopped.
     pub async fn adopt_snapshot(&self) -> std::io::Result<()> {
-        self.raft.trigger().snapshot().await.map_err(std::io::Error::other)
+        self.replica.raft.trigger().snapshot().await.map_err(std::io::Error::other)
     }
 
     /// Asks Raft to purge the log up to `index`. Raft defers this while it is still sending those
@@ -722,7 +536,7 @@ impl Node {
     /// # Errors
     /// Fails if Raft has stopped.
     pub async fn purge_log(&self, index: u64) -> std::io::Result<()> {
-        self.raft.trigger().purge_log(index).await.map_err(std::io::Error::other)
+        self.replica.raft.trigger().purge_log(index).await.map_err(std::io::Error::other)
     }
 
     /// Waits until the compaction at `revision` has reclaimed its space.
@@ -730,44 +544,31 @@ impl Node {
     /// # Errors
     /// [`Error::Stopped`] if the member shuts down first.
     pub async fn compaction_done(&self, revision: i64) -> Result<(), Error> {
-        if !self.storage.flusher.compaction_done(revision).await {
+        if !self.replica.storage.flusher.compaction_done(revision).await {
             return Err(Error::Stopped);
         }
         // Wait for the compaction hash too, so that a subsequent request for it gets the
         // pre-compaction hash.
-        self.applier.state.compactions.wait_hashed(revision).await;
+        self.replica.applier.state.compactions.wait_hashed(revision).await;
         Ok(())
-    }
-
-    /// Waits until this member must exit, and returns the reason: Raft or its storage has failed, a
-    /// guard has tripped, or the cluster has removed the member.
-    pub async fn failed(&self) -> String {
-        let mut exit_reason = self.exit_reason.subscribe();
-        match exit_reason.wait_for(Option::is_some).await.map(|reason| reason.clone()) {
-            Ok(Some(reason)) => reason,
-            Ok(None) | Err(_) => "raft has stopped".to_owned(),
-        }
     }
 
     /// Fails the pending commands and rejects new ones.
     pub fn reject_proposals(&self) {
-        self.batcher.close();
-        self.leader_batcher.close();
-        // Wake reads that wait for an entry, which may now never be applied.
-        self.applier.progress.notify_waiters();
+        self.replica.applier.close();
     }
 
     /// Rejects new commands, stops Raft and commits a manifest of the last applied entry.
     pub async fn shutdown(&self) {
         self.reject_proposals();
-        self.storage.snapshots.stop();
-        self.storage.wal.stop_waiting_for_space();
-        if let Err(error) = self.raft.shutdown().await {
+        self.replica.storage.snapshots.stop();
+        self.replica.storage.wal.stop_waiting_for_space();
+        if let Err(error) = self.replica.raft.shutdown().await {
             tracing::warn!(%error, "raft did not shut down cleanly");
         }
         for task in std::mem::take(&mut *self.tasks.lock()) {
             task.abort();
         }
-        self.storage.flusher.close().await;
+        self.replica.storage.flusher.close().await;
     }
 }

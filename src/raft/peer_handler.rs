@@ -3,7 +3,6 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,14 +11,15 @@ use futures_util::{Stream, StreamExt};
 use openraft::raft::AppendEntriesRequest;
 
 use super::error::Error;
+use super::guards::superseded;
 use super::membership::{self, from_wire};
 use super::network::CHUNK_TIMEOUT;
+use super::snapshot_install::read_on_own_thread;
 use super::transport::codec::{self, Malformed};
 use super::{Leadership, Node};
 use crate::base::blocking::DeferredDrop;
 use crate::base::task;
 use crate::persist::raft_types::{LogId, Proposal, TypeConfig, Vote};
-use crate::persist::snapshot::Snapshot;
 use crate::persist::snapshot::{snapshot_of, transfer};
 use crate::persist::write_failures::{Operation, is_os_error};
 use crate::proto::peer;
@@ -44,13 +44,6 @@ impl From<Malformed> for RequestError {
     }
 }
 
-/// Runs a read of a received snapshot on a dedicated thread.
-async fn read_on_own_thread<T: Send + 'static>(read: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    crate::base::blocking::run_on_thread("install", read)
-        .await
-        .ok_or_else(|| io::Error::other("the reader thread panicked"))?
-}
-
 /// Builds the response that tells which of the secrets in `request`, if any, equals `own`.
 pub(super) fn confirm_secret(own: u64, request: &peer::ConfirmRequest) -> peer::ConfirmResponse {
     let is_own = request.shown.map(|shown| shown == own);
@@ -59,11 +52,6 @@ pub(super) fn confirm_secret(own: u64, request: &peer::ConfirmRequest) -> peer::
 }
 
 impl Node {
-    /// Returns true if member `id` has been removed from the cluster.
-    pub fn is_removed(&self, id: u64) -> bool {
-        self.applier.cluster_members().removed.contains(&id)
-    }
-
     /// Handles a leader's AppendEntries stream and returns the responses in order. The caller must
     /// have admitted the first message.
     pub fn handle_append_stream(
@@ -71,7 +59,7 @@ impl Node {
         requests: impl Stream<Item = peer::AppendRequest> + Send + 'static,
     ) -> BoxStream<'static, Result<peer::AppendResponse, Error>> {
         let (identity, divergence_guard, peers) =
-            (self.identity.clone(), self.divergence_guard.clone(), self.peers.clone());
+            (self.replica.identity.clone(), self.divergence_guard.clone(), self.replica.peers.clone());
         let to_append = move |request: peer::AppendRequest| {
             if peers.acks().own_rollback().is_some() {
                 return Err(Rejection::RolledBack);
@@ -87,7 +75,7 @@ impl Node {
             }
             std::future::ready(request.is_ok())
         });
-        let disk_space = self.storage.disk_space.clone();
+        let disk_space = self.replica.storage.disk_space.clone();
         let requests = Box::pin(requests.filter_map(move |request| {
             let disk_space = disk_space.clone();
             async move {
@@ -102,14 +90,14 @@ impl Node {
         &self,
         requests: BoxStream<'static, AppendEntriesRequest<TypeConfig>>,
     ) -> BoxStream<'static, Result<peer::AppendResponse, Error>> {
-        let (contact_ms, clock) = (self.leader_contact_ms.clone(), self.meter().clock.clone());
-        let raft = self.raft.clone();
+        let record_contact = self.tracker.contact_recorder();
+        let raft = self.replica.raft.clone();
         // The stream's type borrows the Raft handle, although the stream itself does not.
         let results = futures_util::stream::once(async move { raft.stream_append(requests).boxed() }).flatten();
         let responses = results.map(move |result| match result {
             Ok(result) => {
                 if result.is_ok() {
-                    contact_ms.store(clock.now().as_millis() as u64 + 1, Ordering::Release);
+                    record_contact();
                 }
                 Ok(codec::encode_append_response(result))
             }
@@ -127,13 +115,13 @@ impl Node {
     /// # Errors
     /// Fails if the request is rejected or this member is stopping.
     pub async fn handle_heartbeat(&self, request: peer::AppendRequest) -> Result<peer::AppendResponse, RequestError> {
-        self.identity.check_term(request.vote.as_ref())?;
+        self.replica.identity.check_term(request.vote.as_ref())?;
         let request: AppendEntriesRequest<TypeConfig> = codec::decode_append(request)?;
         self.divergence_guard.check_append(&request).map_err(Rejection::from)?;
         let (vote, previous, is_heartbeat) = (request.vote, request.prev_log_id, request.entries.is_empty());
-        let mut results = Box::pin(self.raft.stream_append(futures_util::stream::iter([request]).boxed()));
+        let mut results = Box::pin(self.replica.raft.stream_append(futures_util::stream::iter([request]).boxed()));
         // Stay well below the heartbeat interval, which is how long the leader waits.
-        let disk_wait = Duration::from_millis(self.options.heartbeat_interval_ms) / 4;
+        let disk_wait = Duration::from_millis(self.replica.options.heartbeat_interval_ms) / 4;
         let mut result = tokio::time::timeout(disk_wait, results.next()).await.ok();
         if result.is_none() && is_heartbeat && self.has_durable_log(vote, previous).await {
             result = Some(Some(Ok(Ok(previous))));
@@ -144,7 +132,7 @@ impl Node {
         };
         let result = result.ok_or(Error::Stopped)?.map_err(|error| Error::Fatal(error.to_string()))?;
         if result.is_ok() {
-            self.record_leader_contact();
+            self.tracker.record_leader_contact();
         }
         Ok(codec::encode_append_response(result))
     }
@@ -153,8 +141,8 @@ impl Node {
     /// `last`.
     async fn has_durable_log(&self, vote: Vote, last: Option<LogId>) -> bool {
         // Raft processes this query after all earlier messages.
-        let follows = self.raft.with_raft_state(move |state| *state.vote_ref() == vote).await;
-        let durable = self.raft.watch_log_progress().get();
+        let follows = self.replica.raft.with_raft_state(move |state| *state.vote_ref() == vote).await;
+        let durable = self.replica.raft.watch_log_progress().get();
         follows.unwrap_or(false) && durable.is_some_and(|durable| durable.vote == vote && durable.last_log_id >= last)
     }
 
@@ -165,26 +153,27 @@ impl Node {
     pub async fn handle_vote(&self, request: peer::VoteRequest) -> Result<peer::VoteResponse, RequestError> {
         if request.leadership_transfer {
             // The candidate's request may overtake the old leader's announcement.
-            self.record_transfer();
+            self.transfer.record_transfer();
         }
-        self.identity.check_term(request.vote.as_ref())?;
+        self.replica.identity.check_term(request.vote.as_ref())?;
         let (pre_vote, from) = (request.pre_vote, request.envelope.map_or(0, |envelope| envelope.from));
         let request = codec::decode_vote_request(request)?;
         // Any member that is up may know that this one was rolled back.
-        self.handshakes_done.subscribe().wait_for(|is_done| *is_done).await.map_err(|_| Error::Stopped)?;
+        self.handshakes.await_startup().await?;
         // Raft compares the candidate's log with this member's only, which may lag as well.
-        let lacks_committed = request.last_log_id < self.peers.acks().get(from).committed;
+        let lacks_committed = request.last_log_id < self.replica.peers.acks().get(from).committed;
         if self.is_rolled_back() || lacks_committed {
             return Err(Rejection::RolledBack.into());
         }
-        if !self.admits_candidate(from, pre_vote) {
+        if !self.slow_votes.admits_candidate(from, pre_vote) {
             return Err(Error::LeaderChanged.into());
         }
-        if !pre_vote && let Err(error) = self.log_store.take_over_from_etcd().await {
+        if !pre_vote && let Err(error) = self.replica.log_store.take_over_from_etcd().await {
             tracing::error!(%error, "rejecting a vote request");
             return Err(Error::Fatal(error.to_string()).into());
         }
-        let voted = if pre_vote { self.raft.pre_vote(request).await } else { self.raft.vote(request).await };
+        let voted =
+            if pre_vote { self.replica.raft.pre_vote(request).await } else { self.replica.raft.vote(request).await };
         Ok(codec::encode_vote_response(&voted.map_err(|error| Error::Fatal(error.to_string()))?))
     }
 
@@ -196,10 +185,10 @@ impl Node {
         &self,
         request: peer::TransferLeaderRequest,
     ) -> Result<peer::TransferLeaderResponse, RequestError> {
-        self.identity.check_term(request.from_leader.as_ref())?;
+        self.replica.identity.check_term(request.from_leader.as_ref())?;
         let request = codec::decode_transfer(request)?;
-        self.record_transfer();
-        let result = self.raft.handle_transfer_leader(request).await;
+        self.transfer.record_transfer();
+        let result = self.replica.raft.handle_transfer_leader(request).await;
         let refusal = match result.map_err(|error| Error::Fatal(error.to_string()))? {
             Ok(()) => String::new(),
             Err(refusal) => refusal.to_string(),
@@ -219,8 +208,8 @@ impl Node {
     ) -> Result<peer::SnapshotResponse, RequestError> {
         let from = header.envelope.as_ref().map_or(0, |envelope| envelope.from);
         let started = self.meter().clock.now();
-        let transfer = self.peers.get(from).map(|peer| peer.metrics.snapshots_received.begin());
-        self.identity.check_term(header.vote.as_ref())?;
+        let transfer = self.replica.peers.get(from).map(|peer| peer.metrics.snapshots_received.begin());
+        self.replica.identity.check_term(header.vote.as_ref())?;
         let vote = codec::decode_vote(header.vote)?;
         self.divergence_guard.check(&vote, header.last.map(codec::decode_log_id)).map_err(Rejection::from)?;
         let index = header.last.map_or(0, |id| id.index);
@@ -231,16 +220,16 @@ impl Node {
             "receiving database snapshot"
         );
         let to_fatal = |error: io::Error| Error::Fatal(format!("snapshot: {error}"));
-        let snapshots = self.storage.snapshots.clone();
-        let disk = self.log_store.catch_up_io.clone();
+        let snapshots = self.replica.storage.snapshots.clone();
+        let disk = self.replica.log_store.catch_up_io.clone();
         let shortage = disk.spawn(move || snapshots.lacks_space_for(header.bytes)).await;
         if let Some(free_bytes) = shortage.map_err(io::Error::other).flatten().map_err(to_fatal)? {
             tracing::warn!(bytes = header.bytes, free_bytes, "rejecting a peer's snapshot: not enough disk space");
-            self.make_space_for_snapshot(from, &header).await.map_err(to_fatal)?;
+            superseded::make_space_for_snapshot(&self.replica, &self.exit, from, &header).await.map_err(to_fatal)?;
             return Err(Rejection::NoSpace { bytes: header.bytes, free_bytes }.into());
         }
-        let mut file = DeferredDrop::new(self.storage.snapshots.receive());
-        let failures = self.storage.flusher.failures();
+        let mut file = DeferredDrop::new(self.replica.storage.snapshots.receive());
+        let failures = self.replica.storage.flusher.failures();
         let reject = |error: io::Error| {
             // Any other error may come from the sender's bytes.
             if is_os_error(&error) {
@@ -255,7 +244,7 @@ impl Node {
             if received > header.bytes {
                 break;
             }
-            self.record_leader_contact();
+            self.tracker.record_leader_contact();
             let mut writer = file.into_inner();
             let written = disk.spawn(move || writer.write_all(&chunk).map(|()| writer)).await;
             file = DeferredDrop::new(written.map_err(io::Error::other).flatten().map_err(reject)?);
@@ -268,7 +257,7 @@ impl Node {
         let snapshot = received.await.map_err(reject)?;
         failures.record(Operation::Receive, None, self.meter().clock.now());
         tracing::info!(
-            "local-member-id" = format!("{:x}", self.identity.member_id),
+            "local-member-id" = format!("{:x}", self.replica.identity.member_id),
             "remote-snapshot-sender-id" = format!("{from:x}"),
             "incoming-snapshot-index" = index,
             "incoming-snapshot-size-bytes" = header.bytes,
@@ -277,79 +266,37 @@ impl Node {
         );
         // Spawn the install, so that it survives the sender's timeout. Otherwise a large snapshot
         // would be resent forever.
-        let vote = task::spawn(self.install_received(snapshot, vote)).await.map_err(|_| Error::Stopped)??;
+        let vote = task::spawn(self.installer.install_received(snapshot, vote)).await.map_err(|_| Error::Stopped)??;
         if let Some(transfer) = transfer {
             transfer.succeeded(self.meter().since(started).as_secs_f64());
         }
         Ok(peer::SnapshotResponse { vote: Some(codec::encode_vote(&vote)) })
     }
 
-    /// Loads a received snapshot, passes it to Raft, and returns the resulting vote.
-    /// An unreadable snapshot is rejected here, because a storage error inside Raft is fatal.
-    fn install_received(
-        &self,
-        snapshot: Snapshot,
-        vote: Vote,
-    ) -> impl Future<Output = Result<Vote, Error>> + Send + use<> {
-        let (raft, applier) = (self.raft.clone(), self.applier.clone());
-        let install_permit = self.install_permit.clone();
-        async move {
-            // If Raft discards the snapshot, free its state off this thread.
-            let _deferred_drop = DeferredDrop::new(snapshot.snapshot.clone());
-            let _permit = install_permit.acquire().await.map_err(|_| Error::Stopped)?;
-            let received = Some(snapshot.snapshot.clone())
-                .filter(|received| received.manifest.applied_state.index() > applier.applied_index());
-            read_on_own_thread(move || received.map_or(Ok(()), |received| received.preload(&applier.state.store)))
-                .await
-                .map_err(|error| {
-                    tracing::warn!(%error, "rejecting a peer's snapshot");
-                    Error::Fatal(format!("snapshot: {error}"))
-                })?;
-            // The leader takes the response as an acknowledgement of the snapshot's last entry. If
-            // the log has that entry, this waits until it is durable. If the log conflicts there,
-            // this truncates it from there on; openraft's install would truncate acknowledged
-            // entries too, before the snapshot is durable.
-            let prev_log_id = snapshot.meta.last_log_id;
-            let probe = AppendEntriesRequest { vote, prev_log_id, leader_commit: None, entries: Vec::new() };
-            raft.append_entries(probe).await.map_err(|error| Error::Fatal(error.to_string()))?;
-            let installed = raft.install_full_snapshot(vote, snapshot).await;
-            Ok(installed.map_err(|error| Error::Fatal(error.to_string()))?.vote)
-        }
-    }
-
-    fn record_leader_contact(&self) {
-        self.leader_contact_ms.store(self.meter().clock.now().as_millis() as u64 + 1, Ordering::Release);
-    }
-
-    /// Returns this member's latest vote: the candidate it voted for, or the leader it follows.
-    pub fn latest_vote(&self) -> Option<peer::Ballot> {
-        self.log_store.vote().as_ref().map(codec::encode_vote)
-    }
-
     /// Handles a `Confirm` request. Reports this member's vote and supported entry format. If the
     /// request carries secrets, also confirms the one that this member uses for the caller.
     pub fn handle_confirm(&self, request: &peer::ConfirmRequest) -> peer::ConfirmResponse {
         if request.shown.is_some() {
-            self.handshake_received.notify_one();
+            self.handshakes.record_received();
         }
         let from = request.envelope.map_or(0, |envelope| envelope.from);
         let handshake = request.shown.map(|_| peer::ConfirmResponse {
-            acknowledgements: self.report_acks(),
+            acknowledgements: self.rollback_guard.report_acks(),
             lineage: self.lineage(),
-            has_caller_served: self.has_served(from),
-            origin: self.identity.origin.get().map(|origin| origin.to_wire()).unwrap_or_default(),
-            ..confirm_secret(self.peers.secret_for(from), request)
+            has_caller_served: self.replica.has_served(from),
+            origin: self.replica.identity.origin.get().map(|origin| origin.to_wire()).unwrap_or_default(),
+            ..confirm_secret(self.replica.peers.secret_for(from), request)
         });
         peer::ConfirmResponse {
             vote: self.latest_vote(),
             entry_format: ENTRY_FORMAT,
             transfer_format: transfer::FORMAT,
             received_files: if request.precedes_snapshot {
-                self.storage.snapshots.received_files()
+                self.replica.storage.snapshots.received_files()
             } else {
                 Vec::new()
             },
-            is_disk_hung: self.is_disk_hung(self.identity.member_id),
+            is_disk_hung: self.is_disk_hung(self.replica.identity.member_id),
             ..handshake.unwrap_or_default()
         }
     }
@@ -363,11 +310,11 @@ impl Node {
             return Err(Error::NotLeader);
         }
         let from = request.envelope.map_or(0, |envelope| envelope.from);
-        if let Some(index) = self.index_confirmed_by(from, request.vote).await {
+        if let Some(index) = self.reads.index_confirmed_by(from, request.vote).await {
             return Ok(peer::ReadIndexResponse { index });
         }
         // Shares a round with this member's own reads.
-        let round = tokio::time::timeout(self.election_timeout(), self.read_index.next_round()).await;
+        let round = tokio::time::timeout(self.election_timeout(), self.reads.next_round()).await;
         Ok(peer::ReadIndexResponse { index: round.map_err(|_| Error::Timeout)??.index })
     }
 
@@ -380,11 +327,11 @@ impl Node {
             .ok_or_else(|| Malformed("a proposal without its header".to_owned()))?;
         let (_, _, batch) = proposal.parts();
         crate::state::Command::decode_batch(batch).map_err(|error| Malformed(error.to_string()))?;
-        self.storage.disk_space.await_reclaim().await;
-        let accepted = self.accept_forwarded(proposal).await?;
+        self.replica.storage.disk_space.await_reclaim().await;
+        let accepted = self.proposer.accept_forwarded(proposal).await?;
         Ok(peer::ProposeResponse {
             accepted,
-            committed: self.log_store.committed().filter(|_| accepted).map(codec::encode_log_id),
+            committed: self.replica.log_store.committed().filter(|_| accepted).map(codec::encode_log_id),
         })
     }
 
@@ -403,15 +350,15 @@ impl Node {
         let confirmed = linearizable
             && matches!(tokio::time::timeout(self.election_timeout(), self.read_barrier()).await, Ok(Ok(())));
         let Leadership { leader, .. } = self.leadership();
-        let newest = self.raft.with_raft_state(|state| state.membership_state.effective().membership().clone());
+        let newest = self.replica.raft.with_raft_state(|state| state.membership_state.effective().membership().clone());
         let members = match newest.await {
-            Ok(newest) if !linearizable => self.members_of(&newest),
+            Ok(newest) if !linearizable => self.replica.members_of(&newest),
             Ok(_) | Err(_) => self.members(),
         };
         peer::MembersResponse {
-            cluster_id: self.identity.cluster_id,
+            cluster_id: self.replica.identity.cluster_id,
             leader: leader.unwrap_or(0),
-            member_id: self.identity.member_id,
+            member_id: self.replica.identity.member_id,
             members,
             confirmed,
             lineage: self.lineage(),

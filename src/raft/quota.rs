@@ -58,16 +58,18 @@ impl Node {
     /// Returns true if this member, as a voter, would stop writes that the cluster now accepts: its
     /// disk, its memory or its quota is used up.
     pub fn would_raise_nospace(&self) -> bool {
-        let is_over_quota = self.applier.quota.bytes_max.is_some_and(|bytes_max| used_bytes(self.store()) >= bytes_max);
-        (is_over_quota || self.storage.disk_space.is_out_of_space())
+        let is_over_quota =
+            self.replica.applier.quota.bytes_max.is_some_and(|bytes_max| used_bytes(self.store()) >= bytes_max);
+        (is_over_quota || self.replica.storage.disk_space.is_out_of_space())
             && self.store().alarms().iter().all(|alarm| alarm.alarm() != pb::AlarmType::Nospace)
     }
 
     /// Raises the NOSPACE alarm whenever an applied command exceeds this voter's quota. Never
     /// returns.
     pub(super) async fn run_quota(self: Arc<Self>) {
-        let quota = &self.applier.quota;
-        let alarm = pb::AlarmMember { member_id: self.identity.member_id, alarm: pb::AlarmType::Nospace.into() };
+        let quota = &self.replica.applier.quota;
+        let alarm =
+            pb::AlarmMember { member_id: self.replica.identity.member_id, alarm: pb::AlarmType::Nospace.into() };
         loop {
             quota.exceeded.notified().await;
             if self.store().alarms().contains(&alarm) || !self.voters().contains(&alarm.member_id) {

@@ -39,8 +39,8 @@ impl Node {
 
     /// Returns this member's role according to openraft.
     pub fn role(&self) -> Role {
-        let server = self.raft.server_metrics().borrow_watched().clone();
+        let server = self.replica.raft.server_metrics().borrow_watched().clone();
         let is_leader = server.state == ServerState::Leader && server.vote.is_committed();
-        Role { term: server.vote.leader_id().term(), is_leader, last_index: self.log_store.last_index() }
+        Role { term: server.vote.leader_id().term(), is_leader, last_index: self.replica.log_store.last_index() }
     }
 }

@@ -1,5 +1,5 @@
 //! Entry format gate: keeps a command out of the log unless every member can decode it. Called by
-//! [`Node::propose`].
+//! `Proposer::propose`.
 //!
 //! A committed command cannot be skipped, so a member that cannot decode it exits, and exits again
 //! on every restart. Each command therefore declares the format it needs (`Command::entry_format`),
@@ -14,29 +14,28 @@
 use futures_util::future::join_all;
 
 use crate::proto::peer::ConfirmRequest;
-use crate::raft::Node;
 use crate::raft::error::Error;
+use crate::raft::reads::Reads;
+use crate::raft::replica::Replica;
 
-impl Node {
-    /// Checks that every current member supports `format`. Members added later are not checked.
-    ///
-    /// # Errors
-    /// [`Error::Unreadable`], or any error of [`Node::read_barrier`].
-    pub(crate) async fn check_entry_format(&self, format: u32) -> Result<(), Error> {
-        // The local membership may lack a recently added member.
-        self.read_barrier().await?;
-        let others = self.members().into_iter().map(|member| member.id).filter(|id| *id != self.identity.member_id);
-        let reports = join_all(others.map(|id| async move { (id, self.query_entry_format(id).await) })).await;
-        check(format, &reports)
-    }
+/// Checks that every current member supports `format`. Members added later are not checked.
+///
+/// # Errors
+/// [`Error::Unreadable`], or any error of `Reads::read_barrier`.
+pub(in crate::raft) async fn check_entry_format(replica: &Replica, reads: &Reads, format: u32) -> Result<(), Error> {
+    // The local membership may lack a recently added member.
+    reads.read_barrier().await?;
+    let others = replica.members().into_iter().map(|member| member.id).filter(|id| *id != replica.identity.member_id);
+    let reports = join_all(others.map(|id| async move { (id, query_entry_format(replica, id).await) })).await;
+    check(format, &reports)
+}
 
-    /// Returns the format that member `id` supports, or `None` if it does not respond.
-    async fn query_entry_format(&self, id: u64) -> Option<u32> {
-        let peer = self.peers.get(id)?;
-        let request = ConfirmRequest { envelope: peer.envelope(), ..ConfirmRequest::default() };
-        let response = peer.call_control(peer.response_timeout * 2, &request).await;
-        response.ok().map(|response| response.entry_format)
-    }
+/// Returns the format that member `id` supports, or `None` if it does not respond.
+async fn query_entry_format(replica: &Replica, id: u64) -> Option<u32> {
+    let peer = replica.peers.get(id)?;
+    let request = ConfirmRequest { envelope: peer.envelope(), ..ConfirmRequest::default() };
+    let response = peer.call_control(peer.response_timeout * 2, &request).await;
+    response.ok().map(|response| response.entry_format)
 }
 
 /// Checks that every reported format is at least `format`. Builds that predate the field report 0.

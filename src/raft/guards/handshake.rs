@@ -10,29 +10,65 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::sync::watch as channel;
 
 use super::member_files::ORIGIN_FILE;
-use crate::raft::{Node, read_index};
+use super::rollback::RollbackGuard;
+use crate::raft::error::Error;
+use crate::raft::leadership::LeaderTracker;
+use crate::raft::reads;
+use crate::raft::replica::Replica;
 
-impl Node {
+/// Starts handshakes, and owns the signals that they raise.
+pub(in crate::raft) struct Handshakes {
+    replica: Arc<Replica>,
+    tracker: Arc<LeaderTracker>,
+    rollback_guard: Arc<RollbackGuard>,
+    /// Set once the startup handshakes are complete. Vote requests wait for this.
+    handshakes_done: channel::Sender<bool>,
+    /// Signalled by each handshake that a peer starts.
+    handshake_received: tokio::sync::Notify,
+}
+
+impl Handshakes {
+    pub fn new(replica: &Arc<Replica>, tracker: &Arc<LeaderTracker>, rollback_guard: &Arc<RollbackGuard>) -> Self {
+        Self {
+            replica: replica.clone(),
+            tracker: tracker.clone(),
+            rollback_guard: rollback_guard.clone(),
+            handshakes_done: channel::Sender::new(false),
+            handshake_received: tokio::sync::Notify::new(),
+        }
+    }
+
+    /// Waits until the startup handshakes are complete.
+    pub async fn await_startup(&self) -> Result<(), Error> {
+        self.handshakes_done.subscribe().wait_for(|is_done| *is_done).await.map(drop).map_err(|_| Error::Stopped)
+    }
+
+    /// Records that a peer has started a handshake.
+    pub fn record_received(&self) {
+        self.handshake_received.notify_one();
+    }
+
     /// Performs the handshake with every member that responds in time.
-    pub(crate) async fn handshake_all(&self) {
-        join_all(self.peers.all().iter().map(|peer| peer.handshake())).await;
-        self.detect_own_rollback();
+    pub async fn handshake_all(&self) {
+        join_all(self.replica.peers.all().iter().map(|peer| peer.handshake())).await;
+        self.rollback_guard.detect_own_rollback();
     }
 
     /// Performs the startup handshakes, then adopts the leader's origin if this member has none.
-    pub(crate) async fn run_handshakes(self: Arc<Self>) {
+    pub async fn run_handshakes(&self) {
         // A new member has nothing to compare, and most of a new cluster may not be up yet.
-        if self.log_store.vote().is_some() {
+        if self.replica.log_store.vote().is_some() {
             self.handshake_all().await;
         }
         self.handshakes_done.send_replace(true);
-        let mut leadership = self.watch_leadership();
-        while self.identity.origin.get().is_none() {
-            if let Some(origin) = self.leader_peer().and_then(|leader| leader.origin()) {
-                self.identity.origin.get_or_init(|| origin);
-                if let Some(files) = &self.identity.files
+        let mut leadership = self.tracker.watch_leadership();
+        while self.replica.identity.origin.get().is_none() {
+            if let Some(origin) = self.tracker.leader_peer().and_then(|leader| leader.origin()) {
+                self.replica.identity.origin.get_or_init(|| origin);
+                if let Some(files) = &self.replica.identity.files
                     && let Err(error) = files.write(ORIGIN_FILE, origin.to_file()).await
                 {
                     tracing::warn!(%error, "cannot store the cluster's origin; the next start adopts it again");
@@ -46,33 +82,33 @@ impl Node {
     /// Ends the leader's replication backoff after each handshake, so that a member that has just
     /// started gets its entries at once. Handshakes are not authenticated, so this happens at most
     /// once per heartbeat interval.
-    pub(crate) async fn run_backoff_resets(self: Arc<Self>) {
+    pub async fn run_backoff_resets(&self) {
         loop {
             self.handshake_received.notified().await;
             // An empty list selects all followers.
-            if self.raft.trigger().reset_backoff(Vec::<u64>::new()).await.is_err() {
+            if self.replica.raft.trigger().reset_backoff(Vec::<u64>::new()).await.is_err() {
                 return;
             }
-            tokio::time::sleep(Duration::from_millis(self.options.heartbeat_interval_ms)).await;
+            tokio::time::sleep(Duration::from_millis(self.replica.options.heartbeat_interval_ms)).await;
         }
     }
 
     /// Returns the reason to exit, if so many members were restored from other snapshots that this
     /// member cannot form a quorum.
-    pub(crate) fn origin_failure(&self) -> Option<String> {
-        self.identity.origin.get()?;
-        let peers = self.peers.all();
+    pub fn origin_failure(&self) -> Option<String> {
+        self.replica.identity.origin.get()?;
+        let peers = self.replica.peers.all();
         let others: BTreeSet<u64> = peers.iter().filter(|peer| peer.has_other_origin()).map(|peer| peer.id).collect();
         if others.is_empty() {
             return None;
         }
-        let cluster_members = self.applier.cluster_members();
+        let cluster_members = self.replica.applier.cluster_members();
         let membership = cluster_members.membership.membership();
         let rest = membership.voter_ids().filter(|id| !others.contains(id)).collect();
-        if read_index::is_quorum(membership, &rest) {
+        if reads::is_quorum(membership, &rest) {
             return None;
         }
-        let me = self.identity.member_id;
+        let me = self.replica.identity.member_id;
         let others = others.iter().map(|id| format!("{id:x}")).collect::<Vec<_>>().join(", ");
         Some(format!(
             "member {me:x} was not restored from the same snapshot as {others}, and has no quorum without them. \

@@ -2,7 +2,8 @@
 //! the other members read the result.
 //!
 //! The leader writes in parallel with its followers, so it keeps committing on a hung disk while
-//! the cluster has silently lost a voter. It therefore hands over as soon as it can.
+//! the cluster has silently lost a voter. It therefore hands over as soon as it can
+//! (`leader_transfer`).
 //!
 //! Writes that keep failing count as a hung disk. If either lasts, the member stops, unless it is only
 //! waiting for disk space.
@@ -10,19 +11,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::watch as channel;
+
 use crate::base::member_scope::MemberScope;
 use crate::persist::write_failures::{Fault, Operation};
-use crate::raft::Node;
+use crate::raft::exit::Exit;
+use crate::raft::leadership::LeaderTracker;
+use crate::raft::replica::Replica;
 
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval between samples of the pending operations.
+pub(in crate::raft) const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// A WAL write is overdue after this many election timeouts, but not before `WAL_TIMEOUT_MIN`.
 const WAL_ELECTION_TIMEOUTS: u32 = 2;
 const WAL_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 /// Other disk operations get this many times as long, because they are large.
 const FLUSH_FACTOR: u32 = 8;
-/// Election timeouts for which a leader with a hung disk tries to hand over, and then pauses.
-const RESIGN_ELECTION_TIMEOUTS: u32 = 3;
-const RETRY_ELECTION_TIMEOUTS: u32 = 10;
 /// A member fails its probes after its writes have failed for this long.
 const FAULT_TIMEOUT: Duration = Duration::from_secs(2);
 /// It stops after one operation has been pending for this long, if that is overdue.
@@ -78,43 +81,67 @@ fn stop_cause(fault: Option<&Fault>, pending_for: Duration, overdue_after: Durat
     fault.filter(|fault| fault.is_lasting()).map(|fault| fault.message.clone())
 }
 
-impl Node {
+/// Owns the verdict on this member's overdue operations.
+pub(in crate::raft) struct HangMonitor {
+    replica: Arc<Replica>,
+    exit: Arc<Exit>,
+    tracker: Arc<LeaderTracker>,
+    hang: channel::Sender<Option<Hang>>,
+}
+
+impl HangMonitor {
+    pub fn new(replica: &Arc<Replica>, exit: &Arc<Exit>, tracker: &Arc<LeaderTracker>) -> Self {
+        Self {
+            replica: replica.clone(),
+            exit: exit.clone(),
+            tracker: tracker.clone(),
+            hang: channel::Sender::new(None),
+        }
+    }
+
     /// Returns this member's overdue operation, if it has one.
     pub fn hang(&self) -> Option<Hang> {
         *self.hang.borrow()
     }
 
-    /// Returns true if member `id`, which may be this one, last reported a hung disk.
-    pub fn is_disk_hung(&self, id: u64) -> bool {
-        if id == self.identity.member_id {
-            return self.hang().is_some_and(|hang| !matches!(hang, Hang::Apply(_)));
-        }
-        self.peers.get(id).is_some_and(|peer| peer.is_disk_hung())
+    /// Subscribes to changes of the overdue operation.
+    pub fn watch_hang(&self) -> channel::Receiver<Option<Hang>> {
+        self.hang.subscribe()
     }
 
-    /// Keeps [`Node::hang`] up to date.
-    pub(crate) async fn run_hang_monitor(self: Arc<Self>) {
-        let wal_timeout = (self.election_timeout() * WAL_ELECTION_TIMEOUTS).max(WAL_TIMEOUT_MIN);
-        let (flush_timeout, apply_timeout) = (wal_timeout * FLUSH_FACTOR, self.request_timeout());
+    /// Returns true if member `id`, which may be this one, last reported a hung disk.
+    pub fn is_disk_hung(&self, id: u64) -> bool {
+        if id == self.replica.identity.member_id {
+            return self.hang().is_some_and(|hang| !matches!(hang, Hang::Apply(_)));
+        }
+        self.replica.peers.get(id).is_some_and(|peer| peer.is_disk_hung())
+    }
+
+    /// Keeps `HangMonitor::hang` up to date.
+    pub async fn run_hang_monitor(&self) {
+        let wal_timeout = (self.replica.election_timeout() * WAL_ELECTION_TIMEOUTS).max(WAL_TIMEOUT_MIN);
+        let (flush_timeout, apply_timeout) = (wal_timeout * FLUSH_FACTOR, self.replica.request_timeout());
         let [mut wal, mut install, mut flush, mut catch_up, mut apply, mut calm] = <[StallTimer; 6]>::default();
         let mut wal_write = StallTimer::default();
         loop {
-            tokio::time::sleep(self.meter().clock.until_next(SAMPLE_INTERVAL)).await;
-            let applied = self.applier.applied_index();
-            let has_backlog = self.log_store.last_index() > applied && self.leadership().leader.is_some();
-            let wal = wal.sample(self.storage.wal.pending_io().position());
-            let install = install.sample(self.storage.snapshots.blocked_install().position());
-            let flush = flush.sample(self.storage.flusher.pending_io().position());
-            let catch_up = catch_up.sample(self.log_store.catch_up_io.position());
+            tokio::time::sleep(self.replica.meter().clock.until_next(SAMPLE_INTERVAL)).await;
+            let applied = self.replica.applier.applied_index();
+            let has_backlog =
+                self.replica.log_store.last_index() > applied && self.tracker.leadership().leader.is_some();
+            let wal = wal.sample(self.replica.storage.wal.pending_io().position());
+            let install = install.sample(self.replica.storage.snapshots.blocked_install().position());
+            let flush = flush.sample(self.replica.storage.flusher.pending_io().position());
+            let catch_up = catch_up.sample(self.replica.log_store.catch_up_io.position());
             let apply = apply.sample(has_backlog.then_some(applied));
-            let wal_write =
-                wal_write.sample(self.storage.wal.pending_io().position().filter(|_| !self.storage.wal.lacks_space()));
-            self.storage.flusher.failures().set_flush_stuck(flush >= FLUSH_STUCK_TIMEOUT);
+            let wal_write = wal_write.sample(
+                self.replica.storage.wal.pending_io().position().filter(|_| !self.replica.storage.wal.lacks_space()),
+            );
+            self.replica.storage.flusher.failures().set_flush_stuck(flush >= FLUSH_STUCK_TIMEOUT);
             let fault = self.poll_write_fault();
             // A member without a directory has only a simulated disk, which a test may hold for any time.
             if let Some(cause) =
                 stop_cause(fault.as_ref(), wal_write.max(flush).max(catch_up), flush_timeout + wal_timeout)
-                && !self.storage.disk_space.dirs().is_empty()
+                && !self.replica.storage.disk_space.dirs().is_empty()
             {
                 return self.stop_unwritable(&cause).await;
             }
@@ -132,7 +159,7 @@ impl Node {
                 continue;
             }
             self.hang.send_replace(hang);
-            self.meter().metrics.disk.hung.set(self.is_disk_hung(self.identity.member_id).into());
+            self.replica.meter().metrics.disk.hung.set(self.is_disk_hung(self.replica.identity.member_id).into());
             match hang {
                 Some(hang) => tracing::warn!("{hang}"),
                 None => tracing::info!("no operation is overdue any more"),
@@ -141,10 +168,10 @@ impl Node {
     }
 
     fn poll_write_fault(&self) -> Option<Fault> {
-        let failures = self.storage.flusher.failures();
-        let now = self.meter().clock.now();
+        let failures = self.replica.storage.flusher.failures();
+        let now = self.replica.meter().clock.now();
         failures.expire(now);
-        if let Some(result) = self.storage.wal.take_watermark_result() {
+        if let Some(result) = self.replica.storage.wal.take_watermark_result() {
             failures.record(Operation::Watermark, result.as_ref().err(), now);
         }
         failures.fault()
@@ -155,35 +182,8 @@ impl Node {
             "this member cannot write its files ({cause}). Repair the disk or the directory, and start it again"
         );
         MemberScope::current().fail(reason.clone());
-        self.storage.snapshots.stop();
-        self.halt(reason).await;
-    }
-
-    /// Transfers leadership while this member's disk is hung and the others can do without it.
-    pub(crate) async fn run_hang_transfers(self: Arc<Self>) {
-        let mut hang = self.hang.subscribe();
-        while hang.wait_for(Option::is_some).await.is_ok() {
-            if self.is_disk_hung(self.identity.member_id) && self.is_leader() {
-                // The members may share the disk, so ask for their current state.
-                self.peers.probe().await;
-                if self.is_disk_hung(self.identity.member_id) && self.can_others_elect() {
-                    tracing::warn!("transferring leadership because the disk is hung");
-                    self.resign_leadership(self.election_timeout() * RESIGN_ELECTION_TIMEOUTS).await;
-                    tokio::time::sleep(self.election_timeout() * RETRY_ELECTION_TIMEOUTS).await;
-                }
-            }
-            tokio::time::sleep(SAMPLE_INTERVAL).await;
-        }
-    }
-
-    /// Returns true if the other voters form a quorum, and their disks have kept up with this
-    /// member's. Otherwise a transfer would also stop the reads and lease renewals.
-    fn can_others_elect(&self) -> bool {
-        let durable = self.raft.watch_log_progress().get().and_then(|durable| durable.last_log_id);
-        let required = durable.map_or(0, |id| id.index + 1).min(self.log_store.last_index());
-        let voters = self.voters();
-        let able = voters.iter().filter(|&&id| self.is_active(id) && self.replication_progress(id).1 >= Some(required));
-        able.count() > voters.len() / 2
+        self.replica.storage.snapshots.stop();
+        self.exit.halt(reason).await;
     }
 }
 

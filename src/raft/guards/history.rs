@@ -27,7 +27,7 @@ use super::member_files::HISTORY_FILE;
 use crate::persist::applied_state::AppliedState;
 use crate::raft::log_store::LogStore;
 use crate::raft::transport::lineage::Lineage;
-use crate::raft::{Node, cluster_records, read_index};
+use crate::raft::{Node, cluster_records, reads};
 use crate::state::{Command, Store};
 use crate::storage::wal::{Wal, WalState};
 
@@ -121,20 +121,18 @@ pub fn conflict_message(own: &Lineage, others: &str) -> String {
 impl Node {
     /// Returns this member's lineage, or `None` without a data directory.
     pub fn lineage(&self) -> Option<Lineage> {
-        self.identity.lineage.borrow().clone()
-    }
-
-    /// Returns true if member `id` has published its name in this member's history.
-    pub(in crate::raft) fn has_served(&self, id: u64) -> bool {
-        self.store().member(id).is_some_and(|member| !member.name.is_empty())
+        self.replica.identity.lineage.borrow().clone()
     }
 
     /// Waits for the history record and stores its ID. Proposes the record while this member leads.
     pub(crate) async fn run_history(self: Arc<Self>, random: u64) {
-        let Some(files) = self.identity.files.as_ref().filter(|_| self.identity.history_id() == 0) else { return };
+        let Some(files) = self.replica.identity.files.as_ref().filter(|_| self.replica.identity.history_id() == 0)
+        else {
+            return;
+        };
         let mut leadership = self.watch_leadership();
         let record = loop {
-            let progress = self.applier.progress.notified();
+            let progress = self.replica.applier.progress.notified();
             // Read first: such a leader has applied the records of all earlier leaders.
             let is_leading = leadership.borrow_and_update().is_leading;
             if let Some(record) = cluster_records::read::<Record>(self.store(), KEY) {
@@ -151,31 +149,35 @@ impl Node {
             let record = Record { id: random | 1, parent: None };
             if let Err(error) = self.propose_as_leader(cluster_records::write(KEY, &record)).await {
                 tracing::debug!(%error, "cannot commit the history ID yet");
-                tokio::time::sleep(Duration::from_millis(self.options.heartbeat_interval_ms)).await;
+                tokio::time::sleep(Duration::from_millis(self.replica.options.heartbeat_interval_ms)).await;
             }
         };
         // The lock-free applied index may still trail the store.
-        let state = self.applier.state.clone();
+        let state = self.replica.applier.state.clone();
         let Ok(Some(applied)) = crate::base::blocking::spawn(move || state.applied_state.lock().log_id).await else {
             return;
         };
-        let term = self.log_store.vote().map_or(0, |vote| vote.leader_id.term).max(applied.leader_id.term);
+        let term = self.replica.log_store.vote().map_or(0, |vote| vote.leader_id.term).max(applied.leader_id.term);
         let lineage = record.to_lineage(term, applied.index);
         if let Err(error) = files.write(HISTORY_FILE, lineage.to_file()).await {
             tracing::warn!(%error, "cannot store the history ID; the next start tries again");
         }
         tracing::info!("this member's data belongs to {lineage}");
-        self.identity.lineage.send_replace(Some(lineage));
+        self.replica.identity.lineage.send_replace(Some(lineage));
     }
 
     /// Waits until this member knows its history's ID, unless the leader cannot assign one. Must
     /// precede the publication of its name.
     pub async fn await_history(&self) {
-        let (mut lineage, mut leadership) = (self.identity.lineage.subscribe(), self.watch_leadership());
+        let (mut lineage, mut leadership) = (self.replica.identity.lineage.subscribe(), self.watch_leadership());
         loop {
             let is_pending = lineage.borrow_and_update().as_ref().is_some_and(|lineage| lineage.id == 0);
             if !is_pending || self.leader_peer().is_some_and(|leader| leader.lineage().is_none()) {
-                return self.identity.lineage.send_modify(|own| own.iter_mut().for_each(|own| own.is_new = false));
+                return self
+                    .replica
+                    .identity
+                    .lineage
+                    .send_modify(|own| own.iter_mut().for_each(|own| own.is_new = false));
             }
             tokio::select! {
                 biased;
@@ -187,7 +189,7 @@ impl Node {
 
     /// Returns the reason to exit, if so many voters hold other histories that no quorum is left.
     pub(crate) fn history_failure(&self) -> Option<String> {
-        let mut others = self.peers.all();
+        let mut others = self.replica.peers.all();
         let proven = others.iter().filter(|peer| peer.has_other_history());
         let proven: BTreeSet<u64> = proven.filter_map(|peer| Some(peer.lineage()?.id)).collect();
         if proven.is_empty() {
@@ -197,11 +199,11 @@ impl Node {
         // all.
         let is_proven = |theirs: Lineage| theirs.id != 0 && proven.contains(&theirs.id);
         others.retain(|peer| peer.has_other_history() || peer.lineage().is_some_and(is_proven));
-        let cluster_members = self.applier.cluster_members();
+        let cluster_members = self.replica.applier.cluster_members();
         let membership = cluster_members.membership.membership();
         let rest: BTreeSet<u64> =
             membership.voter_ids().filter(|id| others.iter().all(|peer| peer.id != *id)).collect();
-        if read_index::is_quorum(membership, &rest) {
+        if reads::is_quorum(membership, &rest) {
             return None;
         }
         let others =

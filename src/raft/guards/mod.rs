@@ -13,4 +13,4 @@ pub mod rejection;
 pub mod restored_member;
 pub mod rollback;
 pub mod slow_votes;
-mod superseded;
+pub(super) mod superseded;

@@ -1,5 +1,5 @@
 //! Peer authentication. Without client certificates, any host can connect to the peer port and
-//! claim any member ID. The peer gRPC service calls [`Node::admit`] before it handles a message.
+//! claim any member ID. The peer gRPC service calls `PeerAuth::admit` before it handles a message.
 //!
 //! Each process generates a random secret per peer and includes it in every envelope. On seeing a
 //! new secret, the receiver calls the claimed sender at its address in the membership and asks
@@ -40,9 +40,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::rejection::Rejection;
+use super::rollback::RollbackGuard;
 use crate::base::task;
 use crate::proto::peer::{Envelope, MembersResponse};
-use crate::raft::Node;
+use crate::raft::replica::Replica;
 use crate::raft::transport::codec::Malformed;
 use crate::raft::transport::{self, CallError, GROUP, Peer};
 
@@ -52,7 +53,26 @@ const MEMBER_QUERY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of members accepted from one response.
 const MEMBERS_PER_RESPONSE_MAX: usize = 64;
 
-impl Node {
+/// Admits the peers' messages, and owns the lookup of unknown senders.
+pub(in crate::raft) struct PeerAuth {
+    replica: Arc<Replica>,
+    rollback_guard: Arc<RollbackGuard>,
+    /// Earliest time of the next member list query to peers. Locked during a query.
+    next_member_query: tokio::sync::Mutex<Duration>,
+    /// See `PeerAuth::suggest_contacts`.
+    suggested_contacts: parking_lot::Mutex<Vec<Vec<String>>>,
+}
+
+impl PeerAuth {
+    pub fn new(replica: &Arc<Replica>, rollback_guard: &Arc<RollbackGuard>) -> Self {
+        Self {
+            replica: replica.clone(),
+            rollback_guard: rollback_guard.clone(),
+            next_member_query: tokio::sync::Mutex::default(),
+            suggested_contacts: parking_lot::Mutex::default(),
+        }
+    }
+
     /// Checks that a message is addressed to this member and cluster, that it comes from the
     /// claimed sender, and that the two members may take part in Raft together.
     ///
@@ -66,7 +86,7 @@ impl Node {
         }
         if sender.needs_handshake() {
             // Read first, because a new member may start to serve right after the handshake.
-            let has_served = self.has_served(sender.id);
+            let has_served = self.replica.has_served(sender.id);
             // Boxed to keep this rare path out of every message's future.
             if !Box::pin(sender.handshake()).await {
                 return Err(Rejection::Unauthenticated(sender.id));
@@ -78,13 +98,13 @@ impl Node {
         if sender.has_other_history() {
             return Err(Rejection::HistoryMismatch);
         }
-        self.detect_own_rollback();
-        if self.is_rolled_back() { Err(Rejection::RolledBack) } else { Ok(()) }
+        self.rollback_guard.detect_own_rollback();
+        if self.replica.is_rolled_back() { Err(Rejection::RolledBack) } else { Ok(()) }
     }
 
     /// Verifies the envelope's secret and returns the sender.
     async fn authenticate(&self, envelope: &Envelope) -> Result<Arc<Peer>, Rejection> {
-        let sender = match self.peers.get(envelope.from) {
+        let sender = match self.replica.peers.get(envelope.from) {
             Some(known) if known.is_secret_verified(envelope.secret) => return Ok(known),
             Some(known) => Some(known),
             None => self.find_member(envelope.from).await,
@@ -112,17 +132,17 @@ impl Node {
         if envelope.group != GROUP {
             return Err(Rejection::UnknownGroup(envelope.group));
         }
-        if envelope.cluster_id != self.identity.cluster_id {
+        if envelope.cluster_id != self.replica.identity.cluster_id {
             return Err(Rejection::ClusterMismatch);
         }
-        if envelope.to != self.identity.member_id {
-            return Err(Rejection::MemberMismatch { actual: self.identity.member_id, expected: envelope.to });
+        if envelope.to != self.replica.identity.member_id {
+            return Err(Rejection::MemberMismatch { actual: self.replica.identity.member_id, expected: envelope.to });
         }
-        if envelope.from == self.identity.member_id {
+        if envelope.from == self.replica.identity.member_id {
             // A member never sends to itself, and must not register itself as a peer.
             return Err(Rejection::Unauthenticated(envelope.from));
         }
-        if self.is_removed(envelope.from) {
+        if self.replica.is_removed(envelope.from) {
             return Err(Rejection::Removed);
         }
         Ok(envelope)
@@ -131,7 +151,7 @@ impl Node {
     /// Adds `urls` to the next lookup, for a wiped member whose `--initial-cluster` names no running
     /// member. The source is anonymous, so a member that knows of any other ignores it.
     pub fn suggest_contacts<'a>(&self, urls: impl Iterator<Item = &'a String>) {
-        if self.member_ids().is_empty() && self.peers.all().is_empty() {
+        if self.replica.member_ids().is_empty() && self.replica.peers.all().is_empty() {
             *self.suggested_contacts.lock() = urls.map(|url| vec![url.clone()]).collect();
         }
     }
@@ -140,15 +160,16 @@ impl Node {
     async fn find_member(&self, id: u64) -> Option<Arc<Peer>> {
         // Serialize lookups, so that concurrent callers reuse the first result.
         let mut next_query = self.next_member_query.lock().await;
-        if let Some(known) = self.peers.get(id) {
+        if let Some(known) = self.replica.peers.get(id) {
             return Some(known);
         }
-        let newest = self.raft.with_raft_state(move |state| state.membership_state.effective().get_node(&id).cloned());
+        let newest =
+            self.replica.raft.with_raft_state(move |state| state.membership_state.effective().get_node(&id).cloned());
         if let Some(info) = newest.await.ok()? {
-            self.peers.add_discovered(id, info.peer_urls, true);
-            return self.peers.get(id);
+            self.replica.peers.add_discovered(id, info.peer_urls, true);
+            return self.replica.peers.get(id);
         }
-        let now = self.meter().clock.now();
+        let now = self.replica.meter().clock.now();
         if now >= *next_query {
             *next_query = now + MEMBER_QUERY_INTERVAL;
             // Spawn the query, so that it completes even if the sender cancels its request.
@@ -156,7 +177,7 @@ impl Node {
                 tracing::warn!(%error, "member list query was aborted");
             }
         }
-        let peer = self.peers.get(id);
+        let peer = self.replica.peers.get(id);
         if peer.is_none() {
             tracing::warn!(
                 from = format!("{id:x}"),
@@ -169,11 +190,12 @@ impl Node {
 
     /// Looks for new URLs of an unreachable member, in time for its next message.
     async fn refresh_peer_urls(&self, id: u64) {
-        let newest = self.raft.with_raft_state(move |state| state.membership_state.effective().get_node(&id).cloned());
+        let newest =
+            self.replica.raft.with_raft_state(move |state| state.membership_state.effective().get_node(&id).cloned());
         if let Ok(Some(info)) = newest.await {
-            self.peers.add_discovered(id, info.peer_urls, true);
+            self.replica.peers.add_discovered(id, info.peer_urls, true);
         }
-        let now = self.meter().clock.now();
+        let now = self.replica.meter().clock.now();
         // A query that is already running covers this member too.
         if let Ok(mut next_query) = self.next_member_query.try_lock()
             && now >= *next_query
@@ -185,16 +207,14 @@ impl Node {
 
     /// Requests member lists from all known peers and configured contacts, and merges each response
     /// on arrival. `sender_id` has priority if the limit on unconfirmed peers is reached.
-    pub(in crate::raft) fn query_member_lists(
-        &self,
-        sender_id: Option<u64>,
-    ) -> impl Future<Output = ()> + Send + 'static {
+    pub fn query_member_lists(&self, sender_id: Option<u64>) -> impl Future<Output = ()> + Send + 'static {
         let (peers, identity, cluster_members) =
-            (self.peers.clone(), self.identity.clone(), self.applier.cluster_members());
+            (self.replica.peers.clone(), self.replica.identity.clone(), self.replica.applier.cluster_members());
         let known = peers.all();
         let known_urls: BTreeSet<Vec<String>> = known.iter().map(|peer| peer.urls().to_vec()).collect();
         let suggested = std::mem::take(&mut *self.suggested_contacts.lock());
         let contacts: Vec<Vec<String>> = self
+            .replica
             .options
             .contacts
             .iter()

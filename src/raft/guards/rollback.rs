@@ -27,56 +27,63 @@ use openraft::raft::VoteRequest;
 use super::member_files::ROLLED_BACK_FILE;
 use crate::persist::raft_types::{Membership, Vote, log_id};
 use crate::proto::peer;
-use crate::raft::Node;
+use crate::raft::exit::Exit;
+use crate::raft::leadership::elections::Elections;
+use crate::raft::replica::Replica;
 use crate::raft::transport::Peer;
 use crate::raft::transport::acks::RollbackEvidence;
 
-impl Node {
-    /// Returns true if this member is known to be rolled back. [`Node::failed`] resolves soon
-    /// after.
-    pub fn is_rolled_back(&self) -> bool {
-        self.peers.acks().own_rollback().is_some()
+/// Exchanges the acknowledgements that the transport records, and acts on a rollback.
+pub(in crate::raft) struct RollbackGuard {
+    replica: Arc<Replica>,
+    exit: Arc<Exit>,
+    elections: Arc<Elections>,
+}
+
+impl RollbackGuard {
+    pub fn new(replica: &Arc<Replica>, exit: &Arc<Exit>, elections: &Arc<Elections>) -> Self {
+        Self { replica: replica.clone(), exit: exit.clone(), elections: elections.clone() }
     }
 
     /// Tracks the voters, and the learners that have published their names. Any other member is
     /// new and may start again without data (`membership`).
-    pub(crate) fn track_acks(&self, membership: &Membership) {
+    pub fn track_acks(&self, membership: &Membership) {
         let mut tracked: BTreeSet<u64> = membership.voter_ids().collect();
         if membership.nodes().count() > tracked.len() {
-            let published = self.store().members();
+            let published = self.replica.store().members();
             tracked.extend(published.iter().filter(|member| !member.name.is_empty()).map(|member| member.id));
         }
-        self.peers.acks().track(tracked);
+        self.replica.peers.acks().track(tracked);
     }
 
     /// Compares this member's log with what it is known to have acknowledged.
-    pub(super) fn detect_own_rollback(&self) {
-        let acks = self.peers.acks();
-        let ack = acks.get(self.identity.member_id);
+    pub fn detect_own_rollback(&self) {
+        let acks = self.replica.peers.acks();
+        let ack = acks.get(self.replica.identity.member_id);
         // An installed snapshot is applied before the log is purged up to it.
-        let applied = log_id(self.applier.applied_term(), self.applier.applied_index());
-        let last = self.log_store.last().max(Some(applied));
+        let applied = log_id(self.replica.applier.applied_term(), self.replica.applier.applied_index());
+        let last = self.replica.log_store.last().max(Some(applied));
         // Read last: a new leader's vote is saved before that leader truncates the log.
-        let term = self.log_store.vote().map_or(0, |vote| vote.leader_id.term);
+        let term = self.replica.log_store.vote().map_or(0, |vote| vote.leader_id.term);
         if let Some(evidence) = ack.missing_from(term, last) {
             acks.record_own_rollback(evidence);
         }
     }
 
     /// Returns the acknowledgements that this member knows of, for sending to another member.
-    pub(crate) fn report_acks(&self) -> Vec<peer::Acknowledgement> {
-        let (acks, me) = (self.peers.acks(), self.identity.member_id);
-        if let Some(durable) = self.raft.watch_log_progress().get()
+    pub fn report_acks(&self) -> Vec<peer::Acknowledgement> {
+        let (acks, me) = (self.replica.peers.acks(), self.replica.identity.member_id);
+        if let Some(durable) = self.replica.raft.watch_log_progress().get()
             && durable.vote == Vote::new_committed(durable.vote.leader_id.term, me)
         {
             acks.record(me, durable.vote.leader_id.term, durable.last_log_id);
         }
-        acks.report(self.log_store.committed())
+        acks.report(self.replica.log_store.committed())
     }
 
     /// Merges the acknowledgements in an admitted `Confirm` request.
     pub fn handle_ack_report(&self, request: &peer::ConfirmRequest) {
-        let acks = self.peers.acks();
+        let acks = self.replica.peers.acks();
         if let Some(envelope) = request.envelope.filter(|_| request.is_rolled_back) {
             acks.mark_rolled_back(envelope.from);
         }
@@ -88,10 +95,10 @@ impl Node {
 
     /// Sends new acknowledgements to the followers, once per heartbeat interval at most. An idle
     /// cluster sends nothing.
-    pub(crate) async fn run_ack_reports(self: Arc<Self>) {
+    pub async fn run_ack_reports(&self) {
         loop {
-            self.peers.acks().recorded.notified().await;
-            tokio::time::sleep(Duration::from_millis(self.options.heartbeat_interval_ms)).await;
+            self.replica.peers.acks().recorded.notified().await;
+            tokio::time::sleep(Duration::from_millis(self.replica.options.heartbeat_interval_ms)).await;
             self.send_acks(false, |peer| peer.is_connected()).await;
         }
     }
@@ -99,7 +106,7 @@ impl Node {
     async fn send_acks(&self, is_rolled_back: bool, is_recipient: impl Fn(&Peer) -> bool) {
         let request =
             peer::ConfirmRequest { acknowledgements: self.report_acks(), is_rolled_back, ..Default::default() };
-        let sent = self.peers.all().into_iter().filter(|peer| is_recipient(peer)).map(|peer| {
+        let sent = self.replica.peers.all().into_iter().filter(|peer| is_recipient(peer)).map(|peer| {
             let request = peer::ConfirmRequest { envelope: peer.envelope(), ..request.clone() };
             async move {
                 match peer.call_control(peer.response_timeout * 2, &request).await {
@@ -112,8 +119,8 @@ impl Node {
     }
 
     /// Acts on each detected rollback, and returns after this member's own.
-    pub(crate) async fn run_rollbacks(self: Arc<Self>) {
-        let acks = self.peers.acks();
+    pub async fn run_rollbacks(&self) {
+        let acks = self.replica.peers.acks();
         let evidence = loop {
             acks.detected.notified().await;
             if let Some(evidence) = acks.own_rollback() {
@@ -125,11 +132,11 @@ impl Node {
             // A member that resumed from an image of its memory makes no new handshake.
             acks.recorded.notify_one();
         };
-        self.disable_elections();
-        let me = self.identity.member_id;
+        self.elections.disable_elections();
+        let me = self.replica.identity.member_id;
         let cause = format!("member {me:x} was rolled back: {evidence}");
         let marked = async {
-            let Some(files) = &self.identity.files else { return };
+            let Some(files) = &self.replica.identity.files else { return };
             if let Err(error) = files.write(ROLLED_BACK_FILE, format!("{cause}\n")).await {
                 tracing::error!(%error, "cannot mark this member as rolled back; do not restart it without a repair");
             }
@@ -139,7 +146,7 @@ impl Node {
             RollbackEvidence::Data => "Check --data-dir and its mount. If they are right, its data is lost",
             _ => "Its data directory is an older copy, or its WAL has lost its tail",
         };
-        self.fail_with(format!(
+        self.exit.fail_with(format!(
             "{cause}. {explanation}, so it must not vote. Start it with --resync-from-peers, or remove it from the \
              cluster (etcdctl member remove {me:x}) and add it again without data"
         ));
@@ -147,9 +154,10 @@ impl Node {
 
     /// Steps down if a lost acknowledgement of `member` could still count towards a commit.
     async fn withdraw_ack_of(&self, member: u64) {
-        let ack = self.peers.acks().get(member);
-        let is_counted_here = self.log_store.vote() == Some(Vote::new_committed(ack.term, self.identity.member_id));
-        if !is_counted_here || ack.matching <= self.log_store.committed() {
+        let ack = self.replica.peers.acks().get(member);
+        let is_counted_here =
+            self.replica.log_store.vote() == Some(Vote::new_committed(ack.term, self.replica.identity.member_id));
+        if !is_counted_here || ack.matching <= self.replica.log_store.committed() {
             return;
         }
         tracing::warn!(member = format!("{member:x}"), "stepping down to discard a lost acknowledgement");
@@ -158,7 +166,7 @@ impl Node {
         let next = ack.term + 1;
         let mut request = VoteRequest::new(Vote::new(next, member), Some(log_id(next, 0)));
         request.leadership_transfer = true;
-        if let Err(error) = self.raft.vote(request).await {
+        if let Err(error) = self.replica.raft.vote(request).await {
             tracing::debug!(%error, "raft stopped before it stepped down");
         }
     }

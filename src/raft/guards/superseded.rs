@@ -8,41 +8,41 @@ use std::time::Duration;
 use crate::persist::snapshot::superseded::Marker;
 use crate::persist::snapshot::transfer;
 use crate::proto::peer;
-use crate::raft::Node;
+use crate::raft::exit::Exit;
+use crate::raft::replica::Replica;
 use crate::raft::transport::codec;
 
 /// The time allowed for purging the WAL and deleting garbage and caches.
 const RECLAIM_TIME: Duration = Duration::from_secs(2);
 
-impl Node {
-    /// Takes the next step for a snapshot of member `leader`, which repeats its offer until it fits.
-    pub(in crate::raft) async fn make_space_for_snapshot(
-        &self,
-        leader: u64,
-        header: &peer::SnapshotHead,
-    ) -> io::Result<()> {
-        let last = header.last.map(codec::decode_log_id);
-        // Only an entry that this member lacks proves that a quorum has the state without it.
-        let Some(last) = last.filter(|_| last > self.log_store.last()) else { return Ok(()) };
-        if self.storage.disk_space.request_space() < RECLAIM_TIME || !self.sends_data_files(leader).await {
-            return Ok(());
-        }
-        let snapshots = self.storage.snapshots.clone();
-        let bytes = header.bytes;
-        let mark = move || snapshots.mark_superseded(Marker { index: last.index, leader }, bytes);
-        if self.log_store.catch_up_io.spawn(mark).await.map_err(io::Error::other)?? {
-            let reason = "the leader's snapshot does not fit beside this member's outdated state; \
-                          start the member again, which replaces that state";
-            self.halt(reason.to_owned()).await;
-        }
-        Ok(())
+/// Takes the next step for a snapshot of member `leader`, which repeats its offer until it fits.
+pub(in crate::raft) async fn make_space_for_snapshot(
+    replica: &Replica,
+    exit: &Exit,
+    leader: u64,
+    header: &peer::SnapshotHead,
+) -> io::Result<()> {
+    let last = header.last.map(codec::decode_log_id);
+    // Only an entry that this member lacks proves that a quorum has the state without it.
+    let Some(last) = last.filter(|_| last > replica.log_store.last()) else { return Ok(()) };
+    if replica.storage.disk_space.request_space() < RECLAIM_TIME || !sends_data_files(replica, leader).await {
+        return Ok(());
     }
+    let snapshots = replica.storage.snapshots.clone();
+    let bytes = header.bytes;
+    let mark = move || snapshots.mark_superseded(Marker { index: last.index, leader }, bytes);
+    if replica.log_store.catch_up_io.spawn(mark).await.map_err(io::Error::other)?? {
+        let reason = "the leader's snapshot does not fit beside this member's outdated state; \
+                      start the member again, which replaces that state";
+        exit.halt(reason.to_owned()).await;
+    }
+    Ok(())
+}
 
-    /// Returns false if member `id` is unreachable, or sends etcd's format, which takes space twice.
-    async fn sends_data_files(&self, id: u64) -> bool {
-        let Some(peer) = self.peers.get(id) else { return false };
-        let request = peer::ConfirmRequest { envelope: peer.envelope(), ..peer::ConfirmRequest::default() };
-        let response = peer.call_control(peer.response_timeout, &request).await;
-        response.is_ok_and(|response| response.transfer_format >= transfer::FORMAT)
-    }
+/// Returns false if member `id` is unreachable, or sends etcd's format, which takes space twice.
+async fn sends_data_files(replica: &Replica, id: u64) -> bool {
+    let Some(peer) = replica.peers.get(id) else { return false };
+    let request = peer::ConfirmRequest { envelope: peer.envelope(), ..peer::ConfirmRequest::default() };
+    let response = peer.call_control(peer.response_timeout, &request).await;
+    response.is_ok_and(|response| response.transfer_format >= transfer::FORMAT)
 }

@@ -36,10 +36,11 @@ use futures_util::{Stream, StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::Node;
 use super::error::Error;
+use super::forward::Proposer;
 use super::network::{CHUNK_TIMEOUT, stream_snapshot};
 use super::peer_handler::confirm_secret;
+use super::replica::Replica;
 use super::transport::lineage::Lineage;
 use super::transport::{self, Dial, GROUP};
 use crate::base::blocking::Pool;
@@ -63,33 +64,35 @@ const BARRIER_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of queued requests for records.
 const QUEUED_RECORD_READS_MAX: usize = 64;
 
-/// Rate limits that keep resync requests from costing more than one recovering member needs.
-pub(super) struct ResyncLimits {
+/// The chunks of a snapshot being sent.
+pub type ChunkStream = Pin<Box<dyn Stream<Item = peer::SnapshotRequest> + Send>>;
+
+/// Serves resync requests. Its limits keep them from costing more than one recovering member needs.
+pub(super) struct ResyncServer {
+    replica: Arc<Replica>,
+    proposer: Arc<Proposer>,
     /// Held while a snapshot is being sent.
     send_permit: Arc<Semaphore>,
     /// Reads records for peers. The clients' read threads may all be waiting for those peers.
     record_reads: Pool,
-    // Time of the last snapshot written for a peer.
+    /// Time of the last snapshot written for a peer.
     last_snapshot_at: Mutex<Option<Duration>>,
-    // Time of the last barrier entry committed for a peer.
+    /// Time of the last barrier entry committed for a peer.
     last_barrier_at: Mutex<Option<Duration>>,
 }
 
-impl Default for ResyncLimits {
-    fn default() -> Self {
+impl ResyncServer {
+    pub fn new(replica: &Arc<Replica>, proposer: &Arc<Proposer>) -> Self {
         Self {
+            replica: replica.clone(),
+            proposer: proposer.clone(),
             send_permit: Arc::new(Semaphore::new(1)),
             record_reads: Pool::new(1, QUEUED_RECORD_READS_MAX),
             last_snapshot_at: Mutex::default(),
             last_barrier_at: Mutex::default(),
         }
     }
-}
 
-/// The chunks of a snapshot being sent.
-pub type ChunkStream = Pin<Box<dyn Stream<Item = peer::SnapshotRequest> + Send>>;
-
-impl Node {
     /// Streams the latest snapshot to a peer that needs the state up to at least `index`.
     ///
     /// # Errors
@@ -97,27 +100,26 @@ impl Node {
     /// the peer's retry.
     pub async fn handle_fetch(&self, request: peer::FetchRequest) -> Result<ChunkStream, Error> {
         let index = request.index;
-        if index > self.applier.applied_index() {
+        if index > self.replica.applier.applied_index() {
             return Err(Error::Fatal(format!("entry {index} is not applied on this member")));
         }
         let Some(manifest) =
-            self.storage.snapshots.manifest().filter(|manifest| manifest.applied_state.index() >= index)
+            self.replica.storage.snapshots.manifest().filter(|manifest| manifest.applied_state.index() >= index)
         else {
-            if self.try_rate_limit(&self.resync_limits.last_snapshot_at, SNAPSHOT_INTERVAL) {
-                self.snapshot_now().await?;
+            if self.try_rate_limit(&self.last_snapshot_at, SNAPSHOT_INTERVAL) {
+                self.replica.snapshot_now().await?;
             }
             return Err(Error::Fatal(format!("no snapshot reaches entry {index} yet")));
         };
-        let send_permit =
-            self.resync_limits.send_permit.clone().try_acquire_owned().map_err(|_| Error::TooManyRequests)?;
+        let send_permit = self.send_permit.clone().try_acquire_owned().map_err(|_| Error::TooManyRequests)?;
         let to_fatal = |error: io::Error| Error::Fatal(format!("snapshot: {error}"));
         let last_index = manifest.applied_state.index();
         let prepare = crate::base::blocking::spawn(move || {
             Outgoing::new(&manifest, request.transfer_format, &request.received_files)
         });
         let outgoing = prepare.await.map_err(io::Error::other).flatten().map_err(to_fatal)?;
-        let (_, chunks) = stream_snapshot(outgoing, self.log_store.catch_up_io.clone());
-        let storage = self.storage.clone();
+        let (_, chunks) = stream_snapshot(outgoing, self.replica.log_store.catch_up_io.clone());
+        let storage = self.replica.storage.clone();
         let chunks = chunks
             .inspect(move |_| storage.wal_readers.report(WalReader::Transfer, last_index, storage.state.clock.now()));
         Ok(Box::pin(stream::unfold((Box::pin(chunks), send_permit), async |(mut chunks, permit)| {
@@ -130,19 +132,19 @@ impl Node {
     /// # Errors
     /// Fails if the rate limit is exceeded or there is no quorum.
     pub async fn handle_barrier(&self) -> Result<u64, Error> {
-        if !self.try_rate_limit(&self.resync_limits.last_barrier_at, BARRIER_INTERVAL) {
+        if !self.try_rate_limit(&self.last_barrier_at, BARRIER_INTERVAL) {
             return Err(Error::TooManyRequests);
         }
-        let me = self.identity.member_id;
-        let published = self.store().members().iter().find(|member| member.id == me).cloned();
+        let me = self.replica.identity.member_id;
+        let published = self.replica.store().members().iter().find(|member| member.id == me).cloned();
         let local_member = published.ok_or_else(|| Error::Fatal("this member is still starting".to_owned()))?;
-        self.propose(Command::Publish(local_member)).await?;
-        Ok(self.applier.applied_index())
+        self.proposer.propose(Command::Publish(local_member)).await?;
+        Ok(self.replica.applier.applied_index())
     }
 
     /// Returns true, and updates `last`, if at least `interval` has passed since `last`.
     fn try_rate_limit(&self, last: &Mutex<Option<Duration>>, interval: Duration) -> bool {
-        let (now, mut last) = (self.meter().clock.now(), last.lock());
+        let (now, mut last) = (self.replica.meter().clock.now(), last.lock());
         let is_due = last.is_none_or(|last| now.saturating_sub(last) >= interval);
         if is_due {
             *last = Some(now);

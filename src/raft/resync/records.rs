@@ -10,13 +10,13 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tonic::Code;
 
-use super::ResyncClient;
+use super::{ResyncClient, ResyncServer};
 use crate::base::task;
 use crate::proto::etcdserverpb::HashKvResponse;
 use crate::proto::peer::{ConfirmRequest, Envelope, HashKvRequest, Lineage, RecordsRequest, RecordsResponse};
 use crate::proto::{Record, Revision, Version};
-use crate::raft::Node;
 use crate::raft::error::Error;
+use crate::raft::replica::Replica;
 use crate::raft::transport::{self, CallError, Peer, call_once};
 use crate::storage::data_file::DataFiles;
 use crate::storage::data_file::peer_records::{
@@ -76,7 +76,7 @@ pub fn is_applied(range: &Range<Revision>, revision: i64) -> bool {
     range.end <= Revision { main: revision.saturating_add(1), sub: 0 }
 }
 
-impl Node {
+impl ResyncServer {
     /// Returns this member's live records in the requested range, up to a size limit.
     ///
     /// # Errors
@@ -87,42 +87,42 @@ impl Node {
             return Ok(response_of(run, None));
         }
         let to_fatal = |error: std::io::Error| Error::Fatal(error.to_string());
-        let store = self.store().clone();
+        let store = self.replica.store().clone();
         let applied = store.revision();
         let mut files = store.files();
         match files.last().map(|file| file.last_revision()).filter(|last| *last >= run.range.start) {
             // A flush always ends with a complete main revision.
             Some(last) => run.range.end = run.range.end.min(Revision { main: last.main + 1, sub: 0 }),
             None if is_applied(&run.range, applied) => {
-                self.storage.flusher.commit().await.map_err(to_fatal)?;
+                self.replica.storage.flusher.commit().await.map_err(to_fatal)?;
                 files = store.files();
             }
             None => return Err(Error::Fatal(format!("this member has applied only revision {applied}"))),
         }
-        let read = self.resync_limits.record_reads.run(move || {
+        let read = self.record_reads.run(move || {
             files.iter().try_for_each(|file| file.serve(&mut run))?;
             // Read last, so that it accounts for every record that was found dead.
             run.compaction.revision = store.compact_revision();
             Ok(run)
         });
         let run = read.await.map_err(|_| Error::TooManyRequests)?.map_err(to_fatal)?;
-        Ok(response_of(run, self.identity.lineage.borrow().clone()))
+        Ok(response_of(run, self.replica.identity.lineage.borrow().clone()))
     }
 }
 
 /// Lets the threads that read data files call the peers, through the Raft thread.
 pub(in crate::raft) struct RecordFetcher {
-    node: Weak<Node>,
+    replica: Weak<Replica>,
     runtime: Handle,
     raft_thread: ThreadId,
 }
 
 impl RecordFetcher {
-    /// Connects `dir` to the peers of `node`, which dangles during the start. Must be called on the
+    /// Connects `dir` to the peers of `replica`, which dangles during the start. Must be called on the
     /// Raft thread. Does nothing in a simulation, which has no thread that could wait.
-    pub fn attach(dir: &DataFiles, node: Weak<Node>) {
+    pub fn attach(dir: &DataFiles, replica: Weak<Replica>) {
         if !cfg!(feature = "simulation") {
-            dir.set_peers(Arc::new(Self { node, runtime: Handle::current(), raft_thread: thread::current().id() }));
+            dir.set_peers(Arc::new(Self { replica, runtime: Handle::current(), raft_thread: thread::current().id() }));
         }
     }
 
@@ -154,18 +154,18 @@ fn sleep_if_none<T>(attempt: Option<T>) -> Option<T> {
 
 impl RecordPeers for RecordFetcher {
     fn fetch(&self, wanted: &[Revision]) -> Fetched {
-        let node = self.node.upgrade().ok_or(Unfetched::Offline)?;
-        let mut peers: Vec<_> = node.member_ids().into_iter().filter_map(|id| node.peers.get(id)).collect();
+        let replica = self.replica.upgrade().ok_or(Unfetched::Offline)?;
+        let mut peers: Vec<_> = replica.member_ids().into_iter().filter_map(|id| replica.peers.get(id)).collect();
         if peers.is_empty() {
             return Err(Unfetched::Lacking);
         }
-        if node.storage.snapshots.has_stopped() || thread::current().id() == self.raft_thread {
+        if replica.storage.snapshots.has_stopped() || thread::current().id() == self.raft_thread {
             return Err(Unfetched::Offline);
         }
         peers.sort_by_cached_key(|peer| peer.time_since_response().unwrap_or(Duration::MAX));
-        let mut attempts = (0..LOCK_TIMEOUT.as_millis()).map(|_| node.store().try_view());
+        let mut attempts = (0..LOCK_TIMEOUT.as_millis()).map(|_| replica.store().try_view());
         let (view, is_unloaded) = attempts.find_map(sleep_if_none).ok_or(Unfetched::Offline)?;
-        drop(node);
+        drop(replica);
         if is_unloaded {
             return Err(Unfetched::Unavailable);
         }

@@ -105,18 +105,18 @@ async fn follower_applies_commit_index_from_leader_response() {
     let entries = (0..3).map(|index| peer::Entry { term: 1, index, ..Default::default() }).collect();
     node.handle_heartbeat(peer::AppendRequest { vote, entries, ..Default::default() }).await.unwrap();
     let committed = async || {
-        let committed = node.raft.with_raft_state(|state| state.cluster_committed().map(|id| id.index));
+        let committed = node.replica.raft.with_raft_state(|state| state.cluster_committed().map(|id| id.index));
         committed.await.unwrap()
     };
     let id = |term, index| Some(peer::LogId { term, index });
-    node.advance_commit(5, None);
-    node.advance_commit(5, id(2, 1));
-    node.advance_commit(6, id(1, 1));
+    node.proposer.advance_commit(5, None);
+    node.proposer.advance_commit(5, id(2, 1));
+    node.proposer.advance_commit(6, id(1, 1));
     assert_eq!(committed().await, None, "wrong term or wrong leader");
-    node.advance_commit(5, id(1, 1));
+    node.proposer.advance_commit(5, id(1, 1));
     assert_eq!(committed().await, Some(1));
-    wait_until("the entry is applied", || node.applier.applied_index() == 1).await;
-    node.advance_commit(5, id(1, u64::MAX));
+    wait_until("the entry is applied", || node.replica.applier.applied_index() == 1).await;
+    node.proposer.advance_commit(5, id(1, u64::MAX));
     assert_eq!(committed().await, Some(1), "the index is out of range");
     node.shutdown().await;
 }

@@ -277,7 +277,7 @@ async fn member_reports_a_hung_disk_while_an_install_waits() {
         wait_until("the member reports its disk", || node.is_disk_hung(7)).await;
         disk.set_faults(Faults::default());
     };
-    tokio::join!(node.raft.install_full_snapshot(vote, received), free_space).0.unwrap();
+    tokio::join!(node.replica.raft.install_full_snapshot(vote, received), free_space).0.unwrap();
     assert_eq!(node.store().revision(), 4);
     wait_until("the report ends", || !node.is_disk_hung(7)).await;
     node.shutdown().await;

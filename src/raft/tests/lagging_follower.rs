@@ -196,7 +196,7 @@ async fn new_voter_is_promoted_despite_entries_in_flight() {
     let member = node_with(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), configure).await;
     let peer_urls = vec![spawn_slow_peer(IN_FLIGHT).await];
     member.change_membership(membership::Change::Add { peer_urls, is_learner: false }).await.unwrap();
-    let id = member.member_ids().into_iter().find(|&id| id != member.identity.member_id).unwrap();
+    let id = member.member_ids().into_iter().find(|&id| id != member.replica.identity.member_id).unwrap();
     for _ in 0..ACKED_INDEX_MAX + IN_FLIGHT {
         member.propose(put("k", "v")).await.unwrap();
     }
@@ -207,7 +207,7 @@ async fn new_voter_is_promoted_despite_entries_in_flight() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     });
-    let is_voter = || member.raft.server_metrics().borrow_watched().membership_config.voter_ids().count() == 2;
+    let is_voter = || member.replica.raft.server_metrics().borrow_watched().membership_config.voter_ids().count() == 2;
     wait_until("the promotion is in the log", is_voter).await;
     writes.abort();
     member.shutdown().await;

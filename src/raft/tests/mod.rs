@@ -8,6 +8,7 @@ mod pipelining;
 mod read_index;
 mod retention;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use openraft::testing::log::{StoreBuilder, Suite};
 
 use super::applier::Applier;
 use super::batcher::Batcher;
+use super::forward::WRITE_STALL_MAX;
 use super::log_store::LogStore;
 use super::state_machine::StateMachine;
 use super::*;
@@ -28,11 +30,11 @@ use crate::maintenance::retention::Retention;
 use crate::maintenance::scrub::Scrubber;
 use crate::persist::applied_state::AppliedState;
 use crate::persist::index::Index;
-use crate::persist::raft_types::{MemberInfo, TypeConfig};
+use crate::persist::raft_types::{self, MemberInfo, TypeConfig};
 use crate::persist::snapshot::{self, Snapshots};
 use crate::persist::tests::{DIR, open};
 use crate::proto::peer;
-use crate::state::Response;
+use crate::state::{ApplyResult, Command, Response};
 use crate::storage::fs::{Disk, Faults, SimDisk};
 use crate::storage::wal::{WalOptions, WalState};
 use crate::watch;
@@ -276,7 +278,7 @@ async fn concurrent_proposals_are_batched_and_applied() {
 #[tokio::test]
 async fn pending_reads_fail_on_shutdown() {
     let node = node(Arc::new(SimDisk::new()), 1).await;
-    let mut waiting = Box::pin(node.await_applied_index(u64::MAX));
+    let mut waiting = Box::pin(node.replica.await_applied_index(u64::MAX));
     assert!(futures_util::poll!(&mut waiting).is_pending());
     node.shutdown().await;
     let result = tokio::time::timeout(Duration::from_secs(30), waiting).await.expect("the read fails promptly");
@@ -343,7 +345,7 @@ async fn restarted_leader_starts_new_term() {
 #[tokio::test]
 async fn raft_panic_fails_node() {
     let node = node(Arc::new(SimDisk::new()), 1).await;
-    drop(node.raft.with_raft_state(|_| -> () { panic!("planted") }).await);
+    drop(node.replica.raft.with_raft_state(|_| -> () { panic!("planted") }).await);
     let reason = tokio::time::timeout(Duration::from_secs(30), node.failed()).await.expect("the node fails");
     assert!(reason.contains("panicked"), "{reason}");
     node.shutdown().await;
@@ -400,7 +402,7 @@ async fn write_stall_grows_with_unflushed_history() {
     let value = "v".repeat(ALLOWED / 4);
     let mut delays = Vec::new();
     for n in 0..12 {
-        delays.push(member.write_stall());
+        delays.push(member.proposer.write_stall());
         assert!(member.propose(put(&n.to_string(), &value)).await.unwrap().response.is_ok());
     }
     assert!(delays[..3].iter().all(Option::is_none), "{delays:?}");
@@ -594,7 +596,7 @@ async fn purge_corrupt_entries(corrupt: impl FnOnce(&SimDisk)) -> u64 {
     corrupt(&disk);
     Scrubber::new(member.storage().clone()).scrub().await;
     let corruptions = member.meter().metrics.disk.scrub_corruptions.get();
-    let corrupt_index = member.storage.corrupt_wal_index.load(Ordering::Acquire);
+    let corrupt_index = member.replica.storage.corrupt_wal_index.load(Ordering::Acquire);
     assert!(corrupt_index > 0);
     wait_until("the corrupt entry is purged", || member.storage().wal.state().first_index > corrupt_index).await;
     assert!(snapshots.manifest().is_some() && member.storage().wal.failure().is_none());
@@ -696,7 +698,7 @@ async fn slow_command_blocks_only_later_commands() {
     started_rx.recv().await.unwrap();
     let queued = tokio::spawn(async move { queued.propose(put("a", "1")).await });
     for _ in 0..20 {
-        node.raft.with_raft_state(|_| ()).await.expect("raft responds");
+        node.replica.raft.with_raft_state(|_| ()).await.expect("raft responds");
         assert_eq!((node.members().len(), node.status().term, node.is_leader()), (1, term, true));
         assert!(node.store().view().revision() >= revision);
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -730,7 +732,7 @@ async fn heartbeat_response_does_not_wait_for_disk() {
     node.storage().wal.rekey(Box::new(move |_| assert!(unblocked.recv().is_err())));
     let (follower, next) = (node.clone(), request(index + 1, leader_term, true));
     let entry = tokio::spawn(async move { follower.handle_heartbeat(next).await });
-    wait_until("Raft has the entry", || node.log_store.last_index() == index + 2).await;
+    wait_until("Raft has the entry", || node.replica.log_store.last_index() == index + 2).await;
     let response =
         tokio::time::timeout(Duration::from_secs(30), node.handle_heartbeat(request(index + 1, leader_term, false)));
     let response = response.await.expect("the heartbeat does not wait for the disk").unwrap();

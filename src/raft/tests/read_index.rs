@@ -1,4 +1,4 @@
-//! Tests overlapping rounds, and the properties of openraft that `read_index` relies on.
+//! Tests overlapping rounds, and the properties of openraft that `reads` relies on.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use super::*;
 use crate::persist::raft_types::{Membership, Vote};
 use crate::raft::membership::Change;
-use crate::raft::read_index::is_quorum;
+use crate::raft::reads::is_quorum;
 use crate::raft::transport::connection::encode_frame;
 use crate::raft::transport::{Dial, DialFuture, TcpDialer};
 
@@ -29,8 +29,8 @@ async fn commit_index_covers_every_acknowledged_write() {
     let node = node(Arc::new(SimDisk::new()), 1).await;
     for n in 0..100 {
         node.propose(put("k", &n.to_string())).await.unwrap();
-        let applied = node.applier.applied_index();
-        let leader_state = node.leader_state().await.expect("the node is the leader");
+        let applied = node.replica.applier.applied_index();
+        let leader_state = node.reads.leader_state().await.expect("the node is the leader");
         assert!(leader_state.committed >= applied, "{leader_state:?} {applied}");
     }
     node.shutdown().await;
@@ -44,9 +44,9 @@ async fn vote_is_stored_before_it_is_granted() {
         let mut request = VoteRequest::new(Vote::new(term, id), Some(raft_types::log_id(term, 1000)));
         // Without this flag, the node rejects the vote because it has a live leader.
         request.leadership_transfer = true;
-        let response = node.raft.vote(request).await.unwrap();
+        let response = node.replica.raft.vote(request).await.unwrap();
         assert!(response.vote_granted, "{response:?}");
-        let stored = node.log_store.vote().unwrap();
+        let stored = node.replica.log_store.vote().unwrap();
         assert!(stored >= Vote::new(term, id), "{stored:?}");
     }
     node.shutdown().await;
@@ -56,18 +56,18 @@ async fn vote_is_stored_before_it_is_granted() {
 #[tokio::test]
 async fn leadership_ends_on_voting_for_another_member() {
     let node = leader_with_dead_learner(Arc::new(SimDisk::new())).await;
-    assert!(node.is_sole_voter_leader() && node.leader_state().await.is_some());
+    assert!(node.tracker.is_sole_voter_leader() && node.reads.leader_state().await.is_some());
     let term = node.status().term;
     let last = Some(raft_types::log_id(term + 1, 1000));
     let mut request = VoteRequest::new(Vote::new(term + 1, 3), last);
     request.leadership_transfer = true;
-    assert!(node.raft.vote(request).await.unwrap().vote_granted);
+    assert!(node.replica.raft.vote(request).await.unwrap().vote_granted);
     // As the only voter it may have been elected again by now.
     assert!(
-        node.leader_term().is_none_or(|leader_term| leader_term > term + 1),
+        node.tracker.leader_term().is_none_or(|leader_term| leader_term > term + 1),
         "another member may have been elected"
     );
-    assert!(node.leader_state().await.is_none_or(|leader_state| leader_state.term > term + 1));
+    assert!(node.reads.leader_state().await.is_none_or(|leader_state| leader_state.term > term + 1));
     node.shutdown().await;
 }
 
@@ -84,7 +84,7 @@ async fn follower_vote_in_request_confirms_leadership() {
     assert!(!node.is_leadership_confirmed_by(8, None));
     let mut request = VoteRequest::new(Vote::new(term + 1, 3), Some(raft_types::log_id(term + 1, 1000)));
     request.leadership_transfer = true;
-    assert!(node.raft.vote(request).await.unwrap().vote_granted);
+    assert!(node.replica.raft.vote(request).await.unwrap().vote_granted);
     assert!(!node.is_leadership_confirmed_by(8, vote(term, 7)), "another member may have been elected since");
     node.shutdown().await;
 }
@@ -98,16 +98,17 @@ async fn leadership_does_not_survive_restart() {
     let both = BTreeSet::from([7, 8]);
     let nodes: BTreeMap<u64, MemberInfo> = both.iter().map(|&id| (id, MemberInfo::default())).collect();
     let joint = Membership::new(vec![BTreeSet::from([7]), both], nodes).unwrap();
-    let raft = first.raft.clone();
+    let raft = first.replica.raft.clone();
     let write = tokio::spawn(async move { raft.append_membership(joint, openraft::EntryPayload::Blank, []).await });
     let newest = async || {
-        let newest = first.raft.with_raft_state(|state| state.membership_state.effective().membership().clone());
+        let newest =
+            first.replica.raft.with_raft_state(|state| state.membership_state.effective().membership().clone());
         newest.await.unwrap()
     };
     while newest().await.voter_ids().all(|id| id != 8) {
         tokio::task::yield_now().await;
     }
-    let leader_state = first.leader_state().await.expect("the node is still the leader");
+    let leader_state = first.reads.leader_state().await.expect("the node is still the leader");
     assert!(leader_state.membership.voter_ids().any(|id| id == 8), "the uncommitted membership is in effect");
     assert!(!is_quorum(leader_state.membership.membership(), &BTreeSet::from([7])));
     write.abort();
@@ -116,9 +117,9 @@ async fn leadership_does_not_survive_restart() {
     tokio::time::sleep(Duration::from_millis(1)).await;
 
     let restarted = start_node(disk, 2, Snapshots::memory_only(), |_| ()).await;
-    assert!(restarted.log_store.vote().unwrap().is_committed(), "the WAL records a won election");
-    assert!(restarted.leader_state().await.is_none());
-    let state = restarted.raft.with_raft_state(|state| state.server_state).await.unwrap();
+    assert!(restarted.replica.log_store.vote().unwrap().is_committed(), "the WAL records a won election");
+    assert!(restarted.reads.leader_state().await.is_none());
+    let state = restarted.replica.raft.with_raft_state(|state| state.server_state).await.unwrap();
     assert_ne!(state, ServerState::Leader);
     restarted.shutdown().await;
 }
@@ -128,20 +129,20 @@ async fn leadership_does_not_survive_restart() {
 #[tokio::test]
 async fn read_index_is_required_once_second_member_is_in_log() {
     let node = node(Arc::new(SimDisk::new()), 1).await;
-    wait_until("the node is the leader", || node.can_skip_read_index()).await;
+    wait_until("the node is the leader", || node.reads.can_skip_read_index()).await;
     node.read_barrier().await.unwrap();
     // The other voter is unreachable, so this entry never commits.
     let both = BTreeSet::from([7, 8]);
     let nodes: BTreeMap<u64, MemberInfo> = both.iter().map(|&id| (id, MemberInfo::default())).collect();
     let joint = Membership::new(vec![BTreeSet::from([7]), both], nodes).unwrap();
-    let raft = node.raft.clone();
+    let raft = node.replica.raft.clone();
     let write = tokio::spawn(async move { raft.append_membership(joint, openraft::EntryPayload::Blank, []).await });
-    wait_until("the membership is in the log", || node.log_store.has_other_members()).await;
+    wait_until("the membership is in the log", || node.replica.log_store.has_other_members()).await;
     assert!(
-        node.is_sole_voter_leader() && node.applier.is_only_member.load(Ordering::Acquire),
+        node.tracker.is_sole_voter_leader() && node.replica.applier.is_only_member.load(Ordering::Acquire),
         "the membership is not applied"
     );
-    assert!(!node.can_skip_read_index());
+    assert!(!node.reads.can_skip_read_index());
     let mut read = Box::pin(node.read_barrier());
     assert!(futures_util::poll!(&mut read).is_pending());
     drop(read);
@@ -203,7 +204,7 @@ async fn overlapping_rounds_release_only_their_own_reads() {
     let mut in_flight = Vec::new();
     for index in 1..=3 {
         let node = node.clone();
-        let read = tokio::spawn(async move { node.read_index.next_round().await.unwrap().index });
+        let read = tokio::spawn(async move { node.reads.next_round().await.unwrap().index });
         let call = tokio::time::timeout(Duration::from_secs(60), calls.recv()).await;
         in_flight.push((index, read, call.expect("a round starts").unwrap()));
     }

@@ -48,12 +48,12 @@ async fn wal_is_retained_for_backups_and_other_members() {
         if has_learner {
             let both = BTreeMap::from([3, 7].map(|id| (id, MemberInfo::default())));
             let with_learner = raft_types::Membership::new(vec![[7].into()], both).unwrap();
-            member.raft.append_membership(with_learner, openraft::EntryPayload::Blank, []).await.unwrap();
+            member.replica.raft.append_membership(with_learner, openraft::EntryPayload::Blank, []).await.unwrap();
         }
         fill(&member, 5, || b'v').await;
         let mut retention = Retention::new(member.clone(), !has_learner);
         retention.enforce(true).await;
-        wait_until("Raft has the snapshot", || member.raft.metrics().borrow_watched().snapshot.is_some()).await;
+        wait_until("Raft has the snapshot", || member.replica.raft.metrics().borrow_watched().snapshot.is_some()).await;
         retention.purge().await;
         // The WAL handles requests in order, so a purge would precede this write.
         fill(&member, 1, || b'v').await;
@@ -68,7 +68,7 @@ async fn wal_is_retained_during_a_transfer_despite_a_small_limit() {
     let member = node_with(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), configure).await;
     let both = BTreeMap::from([3, 7].map(|id| (id, MemberInfo::default())));
     let with_learner = raft_types::Membership::new(vec![[7].into()], both).unwrap();
-    member.raft.append_membership(with_learner, openraft::EntryPayload::Blank, []).await.unwrap();
+    member.replica.raft.append_membership(with_learner, openraft::EntryPayload::Blank, []).await.unwrap();
     let peer = member.peers().get_or_add(3, &MemberInfo::default());
     let transfer = peer.metrics.snapshots_sent.begin();
     fill(&member, 3, || b'v').await;
@@ -97,7 +97,7 @@ async fn unapplied_entries_trigger_no_snapshot() {
     let member = node_with(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), configure).await;
     member.propose(put("k", "v")).await.unwrap();
     // Without Raft, nothing else appends or applies.
-    member.raft.shutdown().await.unwrap();
+    member.replica.raft.shutdown().await.unwrap();
     let wal = &member.storage().wal;
     let (last, term) = wal.state().last.unwrap();
     let entry = |index| crate::storage::wal::LogEntry { index, term, kind: 0, payload: vec![0; VALUE_BYTES].into() };

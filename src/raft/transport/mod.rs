@@ -7,7 +7,7 @@
 //! - `files` for snapshots.
 //!
 //! Every call has a timeout. The protocol is defined in `proto/kelson/peer.proto`.
-//! `raft::network` uses it on behalf of openraft; `forward` and `read_index` use it for this
+//! `raft::network` uses it on behalf of openraft; `forward` and `reads` use it for this
 //! member's own requests.
 
 pub mod acks;

@@ -1,4 +1,4 @@
-//! Leadership confirmation for lease renewals. Each check uses a ReadIndex round (see `read_index`)
+//! Leadership confirmation for lease renewals. Each check uses a ReadIndex round (see `reads`)
 //! that starts after the check was requested.
 //!
 //! A round costs the cluster ten times as much as a renewal, so concurrent callers share one. The
@@ -11,30 +11,35 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
 
-use super::Node;
+use super::Reads;
 use crate::base::rounds;
+use crate::raft::leadership::LeaderTracker;
+use crate::raft::replica::Replica;
 
 /// Maximum number of yields before a round starts.
 const YIELDS_MAX: usize = 16;
 
 /// Receives the start time of the round that confirmed leadership. Dropped if the check fails.
-type Waiter = rounds::Waiter<(), Duration>;
+pub type Waiter = rounds::Waiter<(), Duration>;
 
-/// The receiving half of [`LeaderChecks`], for [`Node::run_leader_checks`].
-pub struct CheckQueue(mpsc::Receiver<Waiter>);
-
-/// The queue of callers waiting for the next leadership check.
-pub struct LeaderChecks(mpsc::Sender<Waiter>);
-
-impl LeaderChecks {
-    /// Creates an empty queue and its receiving half.
-    pub fn new() -> (Self, CheckQueue) {
-        let (sender, receiver) = rounds::queue();
-        (Self(sender), CheckQueue(receiver))
-    }
+/// Owns the queue of callers that wait for the next leadership check.
+pub(in crate::raft) struct LeaderChecks {
+    replica: Arc<Replica>,
+    tracker: Arc<LeaderTracker>,
+    reads: Arc<Reads>,
+    queue: mpsc::Sender<Waiter>,
 }
 
-impl Node {
+impl LeaderChecks {
+    pub fn new(
+        replica: &Arc<Replica>,
+        tracker: &Arc<LeaderTracker>,
+        reads: &Arc<Reads>,
+        queue: mpsc::Sender<Waiter>,
+    ) -> Self {
+        Self { replica: replica.clone(), tracker: tracker.clone(), reads: reads.clone(), queue }
+    }
+
     /// Confirms that this member was the leader at the time of the call, even if the process was
     /// just paused for minutes with requests queued. Returns the clock time at which the
     /// confirmation started, or `None` if this member is not the leader.
@@ -43,20 +48,20 @@ impl Node {
     /// election timeout. For one election timeout after the returned time, it is therefore safe to
     /// renew a lease for its full TTL.
     pub async fn confirm_leadership(&self) -> Option<Duration> {
-        if self.is_sole_voter_leader() {
-            return Some(self.meter().clock.now());
+        if self.tracker.is_sole_voter_leader() {
+            return Some(self.replica.meter().clock.now());
         }
-        if !self.is_leader() {
+        if !self.tracker.is_leader() {
             return None;
         }
         let (waiter, started_at) = oneshot::channel();
-        self.leader_checks.0.try_send(((), waiter)).ok()?;
+        self.queue.try_send(((), waiter)).ok()?;
         started_at.await.ok()
     }
 
     /// Serves leadership checks. Runs once per member.
-    pub(super) async fn run_leader_checks(self: Arc<Self>, CheckQueue(queue): CheckQueue) {
-        rounds::run(&self.meter().clock, queue, YIELDS_MAX, |waiters| self.serve_leader_checks(waiters)).await;
+    pub async fn run_leader_checks(&self, queue: mpsc::Receiver<Waiter>) {
+        rounds::run(&self.replica.meter().clock, queue, YIELDS_MAX, |waiters| self.serve_leader_checks(waiters)).await;
     }
 
     /// Runs one round for `waiters`. On failure they are dropped, and the callers retry.
@@ -71,11 +76,11 @@ impl Node {
 
     async fn leader_check_round(&self) -> Option<Duration> {
         // Leadership may have been lost while the callers were queued.
-        if !self.is_leader() {
+        if !self.tracker.is_leader() {
             return None;
         }
-        let started_at = self.meter().clock.now();
-        tokio::time::timeout(self.election_timeout(), self.confirmed_index()).await.ok()??;
+        let started_at = self.replica.meter().clock.now();
+        tokio::time::timeout(self.replica.election_timeout(), self.reads.confirmed_index()).await.ok()??;
         Some(started_at)
     }
 }

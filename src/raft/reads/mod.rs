@@ -1,5 +1,5 @@
 //! Linearizable reads with ReadIndex (Raft thesis, §6.4): finds the index that this member must
-//! apply before it serves a read. Used by [`Node::read_barrier`], and by `leader_check` for lease
+//! apply before it serves a read. Used by [`Reads::read_barrier`], and by `leader_check` for lease
 //! renewals.
 //!
 //! Reads that arrive together share a round, and rounds overlap on slow links (`base::rounds`). The
@@ -43,14 +43,16 @@
 //! Otherwise the leader asks only the quorum that responded first when it last asked all voters. It
 //! asks the rest if those fail or are slow, or if that comparison is old.
 //!
-//! A sole voter needs no round to confirm leadership ([`Node::is_sole_voter_leader`]). While its
+//! A sole voter needs no round to confirm leadership ([`LeaderTracker::is_sole_voter_leader`]). While its
 //! applied membership has no other voter, it wrote any newer membership in its log itself. Every
 //! quorum of those includes it, as the one old voter or one of the two new voters. While its latest
 //! vote is its own in the term that it leads, there has thus been no later leader, and it has
 //! applied every write that it acknowledged.
 //!
 //! However, even a learner can acknowledge a write that the leader has not applied yet. Reads
-//! therefore skip the round only if there is no other member at all (`Node::can_skip_read_index`).
+//! therefore skip the round only if there is no other member at all ([`Reads::can_skip_read_index`]).
+
+pub mod leader_check;
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -66,10 +68,12 @@ use openraft::vote::RaftLeaderId as _;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
+use super::Leadership;
 use super::error::Error;
-use super::{Leadership, Node};
+use super::leadership::LeaderTracker;
+use super::replica::Replica;
 use crate::base::rounds;
-use crate::persist::raft_types::{Membership, StoredMembership, Vote};
+use crate::persist::raft_types::{Membership, StoredMembership};
 use crate::proto::peer;
 
 /// Age at which the fastest quorum is determined again.
@@ -89,19 +93,70 @@ pub struct ReadRound {
 /// A read waiting for a round.
 pub type ReadWaiter = rounds::Waiter<(), ReadRound>;
 
-/// The queue of reads waiting for the next round.
-pub struct ReadIndex {
-    queue: mpsc::Sender<ReadWaiter>,
-    /// The first quorum to respond to the last round that asked all voters, and the clock time at
-    /// which that expires.
-    fastest_quorum: Mutex<(BTreeSet<u64>, Duration)>,
+/// The first quorum to respond to the last round that asked all voters, and the clock time at which
+/// that expires.
+#[derive(Default)]
+struct FastestQuorum(Mutex<(BTreeSet<u64>, Duration)>);
+
+impl FastestQuorum {
+    /// Splits the voters other than `me` into those to query at once and those to hold back.
+    fn split_voters(&self, membership: &Membership, me: u64, now: Duration) -> (BTreeSet<u64>, BTreeSet<u64>) {
+        let (fastest, expires_at) = &*self.0.lock();
+        let is_usable = now < *expires_at && is_quorum(membership, fastest);
+        membership.voter_ids().filter(|id| *id != me).partition(|id| !is_usable || fastest.contains(id))
+    }
+
+    /// Records the first quorum to respond to a round that started at `now` and asked all voters.
+    fn record(&self, quorum: BTreeSet<u64>, now: Duration) {
+        let (fastest, expires_at) = &mut *self.0.lock();
+        *fastest = quorum;
+        // A hedged round favours the voters that it asked first, so it must not postpone expiry.
+        if now >= *expires_at {
+            *expires_at = now + FASTEST_QUORUM_AGE_MAX;
+        }
+    }
 }
 
-impl ReadIndex {
-    /// Creates the queue, and its receiver for [`Node::run_read_rounds`].
-    pub fn new() -> (Self, mpsc::Receiver<ReadWaiter>) {
-        let (queue, receiver) = rounds::queue();
-        (Self { queue, fastest_quorum: Mutex::default() }, receiver)
+/// Owns the queue of linearizable reads, and runs their rounds.
+pub(super) struct Reads {
+    replica: Arc<Replica>,
+    tracker: Arc<LeaderTracker>,
+    queue: mpsc::Sender<ReadWaiter>,
+    fastest_quorum: FastestQuorum,
+}
+
+impl Reads {
+    pub fn new(replica: &Arc<Replica>, tracker: &Arc<LeaderTracker>, queue: mpsc::Sender<ReadWaiter>) -> Self {
+        Self { replica: replica.clone(), tracker: tracker.clone(), queue, fastest_quorum: FastestQuorum::default() }
+    }
+
+    /// Waits until there is a leader and this member has applied everything committed before the
+    /// call. Listeners opened afterwards serve no stale state.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`] if the node shuts down.
+    pub async fn ready(&self) -> Result<(), Error> {
+        let round = self.next_round().await?;
+        self.replica.await_applied_index(round.index).await
+    }
+
+    /// Waits until the local state includes everything committed before the call, so that a
+    /// subsequent read is linearizable.
+    ///
+    /// A single-member cluster skips the ReadIndex round; the module header explains why that is safe.
+    ///
+    /// # Errors
+    /// [`Error::Timeout`] if no leader confirms its leadership in time, [`Error::TooManyRequests`]
+    /// or [`Error::Stopped`].
+    pub async fn read_barrier(&self) -> Result<(), Error> {
+        if self.can_skip_read_index() {
+            return Ok(());
+        }
+        let started = self.replica.meter().clock.now();
+        let outcome =
+            tokio::time::timeout(self.replica.request_timeout(), self.ready()).await.unwrap_or(Err(Error::Timeout));
+        self.replica.meter().record_read_index(started, &outcome);
+        outcome
     }
 
     /// Waits for a successful round that starts after this call. May wait forever, so the caller
@@ -118,34 +173,15 @@ impl ReadIndex {
         round.await.map_err(|_| Error::Stopped)
     }
 
-    /// Splits the voters other than `me` into those to query at once and those to hold back.
-    fn split_voters(&self, membership: &Membership, me: u64, now: Duration) -> (BTreeSet<u64>, BTreeSet<u64>) {
-        let (fastest, expires_at) = &*self.fastest_quorum.lock();
-        let is_usable = now < *expires_at && is_quorum(membership, fastest);
-        membership.voter_ids().filter(|id| *id != me).partition(|id| !is_usable || fastest.contains(id))
-    }
-
-    /// Records the first quorum to respond to a round that started at `now` and asked all voters.
-    fn record_fastest_quorum(&self, quorum: BTreeSet<u64>, now: Duration) {
-        let (fastest, expires_at) = &mut *self.fastest_quorum.lock();
-        *fastest = quorum;
-        // A hedged round favours the voters that it asked first, so it must not postpone expiry.
-        if now >= *expires_at {
-            *expires_at = now + FASTEST_QUORUM_AGE_MAX;
-        }
-    }
-}
-
-impl Node {
     /// Runs rounds while reads are waiting. Runs once per member.
-    pub(super) async fn run_read_rounds(self: Arc<Self>, receiver: mpsc::Receiver<ReadWaiter>) {
-        rounds::run(&self.meter().clock, receiver, 0, |reads| self.serve_reads(reads)).await;
+    pub async fn run_read_rounds(&self, receiver: mpsc::Receiver<ReadWaiter>) {
+        rounds::run(&self.replica.meter().clock, receiver, 0, |reads| self.serve_reads(reads)).await;
     }
 
     /// Runs one round for `reads`.
     async fn serve_reads(&self, reads: Vec<ReadWaiter>) -> rounds::Outcome<(), ReadRound> {
         let Some(round) = self.read_round().await else {
-            self.await_leader_change(RETRY_INTERVAL).await;
+            self.tracker.await_leader_change(RETRY_INTERVAL).await;
             return Err(reads);
         };
         for ((), read) in reads {
@@ -157,35 +193,22 @@ impl Node {
 
     /// Runs one round. Returns `None` if no leader could confirm its leadership.
     async fn read_round(&self) -> Option<ReadRound> {
-        let Leadership { leader, .. } = self.leadership();
+        let Leadership { leader, .. } = self.tracker.leadership();
         let leader = leader?;
-        if leader == self.identity.member_id {
+        if leader == self.replica.identity.member_id {
             let index = self.confirmed_index().await?;
             return Some(ReadRound { index });
         }
-        let peer = self.peers.get(leader)?;
-        let request = peer::ReadIndexRequest { envelope: peer.envelope(), vote: self.latest_vote() };
+        let peer = self.replica.peers.get(leader)?;
+        let request = peer::ReadIndexRequest { envelope: peer.envelope(), vote: self.replica.latest_vote() };
         let call = pin!(peer.call_control(peer.response_timeout * 2, &request));
-        match self.while_led_by(leader, call).await? {
+        match self.tracker.while_led_by(leader, call).await? {
             Ok(response) => Some(ReadRound { index: response.index }),
             Err(failure) => {
                 tracing::debug!(%failure, leader = format!("{leader:x}"), "ReadIndex request to the leader failed");
                 None
             }
         }
-    }
-
-    /// Returns true if this member is the leader and the only voter. See the module documentation.
-    pub(super) fn is_sole_voter_leader(&self) -> bool {
-        self.applier.sole_voter.load(Ordering::Acquire) && self.leader_term().is_some()
-    }
-
-    /// Returns the term in which this member is the leader, judging by local state only.
-    pub(super) fn leader_term(&self) -> Option<u64> {
-        let Leadership { term, is_leading, .. } = self.leadership();
-        let is_own =
-            |vote: Vote| *vote.leader_id().node_id() == self.identity.member_id && vote.leader_id().term() == term;
-        (is_leading && self.log_store.vote().is_some_and(is_own)).then_some(term)
     }
 
     /// Returns true if `vote`, sent in a request by member `from`, confirms that this member was
@@ -195,23 +218,23 @@ impl Node {
     /// membership used may be one change behind the log. That is safe, because the quorums of
     /// consecutive memberships always intersect.
     pub fn is_leadership_confirmed_by(&self, from: u64, vote: Option<peer::Ballot>) -> bool {
-        let me = self.identity.member_id;
-        let is_for_me = self.leader_term().zip(vote).is_some_and(|(term, vote)| is_vote_for(vote, me, term));
-        let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
+        let me = self.replica.identity.member_id;
+        let is_for_me = self.tracker.leader_term().zip(vote).is_some_and(|(term, vote)| is_vote_for(vote, me, term));
+        let membership = self.replica.raft.server_metrics().borrow_watched().membership_config.clone();
         is_for_me && is_quorum(membership.membership(), &BTreeSet::from([me, from]))
     }
 
     /// Returns true if this member is the leader and no other member can have acknowledged a write.
-    pub(super) fn can_skip_read_index(&self) -> bool {
-        self.is_sole_voter_leader()
-            && self.applier.is_only_member.load(Ordering::Acquire)
-            && !self.log_store.has_other_members()
+    pub fn can_skip_read_index(&self) -> bool {
+        self.tracker.is_sole_voter_leader()
+            && self.replica.applier.is_only_member.load(Ordering::Acquire)
+            && !self.replica.log_store.has_other_members()
     }
 
     /// Returns the leader state, or `None` if this member is not the leader or has not committed an
     /// entry in its term.
-    pub(super) async fn leader_state(&self) -> Option<LeaderState> {
-        let state = self.raft.with_raft_state(|state| {
+    pub async fn leader_state(&self) -> Option<LeaderState> {
+        let state = self.replica.raft.with_raft_state(|state| {
             let membership = state.membership_state.effective().clone();
             let is_leader = state.server_state == ServerState::Leader;
             is_leader.then(|| (state.vote_ref().leader_id().term(), state.cluster_committed().copied(), membership))
@@ -223,8 +246,8 @@ impl Node {
 
     /// Returns a read index for a follower's request, if the follower's vote and this leader form a
     /// quorum.
-    pub(super) async fn index_confirmed_by(&self, from: u64, vote: Option<peer::Ballot>) -> Option<u64> {
-        let me = self.identity.member_id;
+    pub async fn index_confirmed_by(&self, from: u64, vote: Option<peer::Ballot>) -> Option<u64> {
+        let me = self.replica.identity.member_id;
         let LeaderState { term, committed, membership } = self.leader_state().await?;
         let is_confirmed =
             is_vote_for(vote?, me, term) && is_quorum(membership.membership(), &BTreeSet::from([me, from]));
@@ -233,16 +256,16 @@ impl Node {
 
     /// Confirms leadership with a quorum, and returns an index that covers every write acknowledged
     /// before the call.
-    pub(super) async fn confirmed_index(&self) -> Option<u64> {
-        let me = self.identity.member_id;
+    pub async fn confirmed_index(&self) -> Option<u64> {
+        let me = self.replica.identity.member_id;
         let LeaderState { term, committed, membership } = self.leader_state().await?;
         let membership = membership.membership();
         let mut confirmed = BTreeSet::from([me]);
         if is_quorum(membership, &confirmed) {
             return Some(committed);
         }
-        let now = self.meter().clock.now();
-        let (first, mut remaining) = self.read_index.split_voters(membership, me, now);
+        let now = self.replica.meter().clock.now();
+        let (first, mut remaining) = self.fastest_quorum.split_voters(membership, me, now);
         let mut responses: FuturesUnordered<_> = first.into_iter().map(|id| self.query_vote(id, term)).collect();
         while !is_quorum(membership, &confirmed) {
             let voter = tokio::select! {
@@ -257,17 +280,17 @@ impl Node {
             }
         }
         if remaining.is_empty() {
-            self.read_index.record_fastest_quorum(confirmed, now);
+            self.fastest_quorum.record(confirmed, now);
         }
         Some(committed)
     }
 
     /// Queries `voter`, and returns its ID if its latest vote is for this member in `term`.
     async fn query_vote(&self, voter: u64, term: u64) -> Option<u64> {
-        let peer = self.peers.get(voter)?;
+        let peer = self.replica.peers.get(voter)?;
         let request = peer::ConfirmRequest { envelope: peer.envelope(), ..peer::ConfirmRequest::default() };
         let vote = peer.call_control(peer.response_timeout, &request).await.ok()?.vote?;
-        is_vote_for(vote, self.identity.member_id, term).then_some(voter)
+        is_vote_for(vote, self.replica.identity.member_id, term).then_some(voter)
     }
 }
 
@@ -302,14 +325,15 @@ mod tests {
 
     #[test]
     fn fastest_quorum_is_queried_first_while_it_is_valid() {
-        let (reads, three) = (ReadIndex::new().0, membership(&[&[1, 2, 3]]));
+        let fastest = FastestQuorum::default();
+        let three = membership(&[&[1, 2, 3]]);
         let (start, all) = (Duration::ZERO, (BTreeSet::from([2, 3]), BTreeSet::new()));
-        assert_eq!(reads.split_voters(&three, 1, start), all);
-        reads.record_fastest_quorum([1, 3].into(), start);
-        assert_eq!(reads.split_voters(&three, 1, start), (BTreeSet::from([3]), BTreeSet::from([2])));
-        assert!(reads.split_voters(&membership(&[&[1, 2, 3, 4]]), 1, start).1.is_empty(), "no longer a quorum");
-        reads.record_fastest_quorum([1, 3].into(), FASTEST_QUORUM_AGE_MAX / 2);
-        assert_eq!(reads.split_voters(&three, 1, FASTEST_QUORUM_AGE_MAX), all);
+        assert_eq!(fastest.split_voters(&three, 1, start), all);
+        fastest.record([1, 3].into(), start);
+        assert_eq!(fastest.split_voters(&three, 1, start), (BTreeSet::from([3]), BTreeSet::from([2])));
+        assert!(fastest.split_voters(&membership(&[&[1, 2, 3, 4]]), 1, start).1.is_empty(), "no longer a quorum");
+        fastest.record([1, 3].into(), FASTEST_QUORUM_AGE_MAX / 2);
+        assert_eq!(fastest.split_voters(&three, 1, FASTEST_QUORUM_AGE_MAX), all);
     }
 
     #[test]
