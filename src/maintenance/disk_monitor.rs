@@ -14,12 +14,9 @@ use crate::persist::Storage;
 use crate::raft::Node;
 use crate::state::Eviction;
 use crate::storage::ballast;
-use crate::storage::disk_space::{POLL_INTERVAL, Reclaimable, reserve_size_bytes};
+use crate::storage::disk_space::{COPIES_PER_WRITE, POLL_INTERVAL, Reclaimable, reserve_size_bytes};
 use crate::storage::fs::Space;
 
-/// A write takes space in a data file and in the WAL, where a large entry can leave as much of its
-/// segment unused.
-const COPIES_PER_WRITE: u64 = 3;
 /// The ballast holds this many data files of the target size, but at most half of the default reserve.
 const BALLAST_FILES: u64 = 3;
 /// The ballast is kept for this long after the space has run out. A program that is filling the disk
@@ -90,11 +87,16 @@ impl DiskMonitor {
             unflushed_bytes: self.node.store().unflushed_bytes() as u64,
         };
         space.write_budget.refill(|| {
-            space.set_flush_bytes(self.node.store().flush_bytes_max());
+            space.set_flush_bytes(self.unapplied_bytes() + self.node.store().flush_bytes_max());
             space.poll_with(reclaimable);
             space.writable_bytes().div_ceil(COPIES_PER_WRITE * self.node.voters().len().max(1) as u64)
         });
         reclaimable
+    }
+
+    /// Returns the size of the WAL entries that have yet to become unflushed history.
+    fn unapplied_bytes(&self) -> u64 {
+        self.storage.wal.bytes_after(self.storage.state.applied_index())
     }
 
     fn reclaimable_bytes(&self) -> u64 {
@@ -105,7 +107,7 @@ impl DiskMonitor {
         let is_compacting = flusher.compacted_revision() < store.compact_revision();
         let history_bytes = if is_compacting { store.sizes().history_bytes } else { 0 };
         // The space that is set aside for the next flush may be far more than it needs.
-        let unflushed_bytes = store.unflushed_bytes() as u64;
+        let unflushed_bytes = self.unapplied_bytes() + store.unflushed_bytes() as u64;
         wal.closed_segment_bytes() + garbage_bytes + history_bytes + unflushed_bytes + snapshots.spill_files().bytes()
     }
 
@@ -190,7 +192,8 @@ impl DiskMonitor {
             return Some(target_bytes);
         }
         let missing_bytes = target_bytes.saturating_sub(reclaimable.ballast_bytes);
-        let is_space_in_use = is_short || spare_bytes < missing_bytes || is_worthwhile && disk_space.is_low();
+        let is_space_in_use =
+            is_short || spare_bytes < missing_bytes + wanted_bytes / 2 || is_worthwhile && disk_space.is_low();
         let now = state.clock.now();
         if missing_bytes <= wanted_bytes / 8 || is_space_in_use || now < self.allocate_at {
             return None;

@@ -65,9 +65,10 @@ impl Node {
                 return Err(Rejection::RolledBack);
             }
             identity.check_term(request.vote.as_ref())?;
+            let bytes = request.entries.iter().map(|entry| entry.payload.len() as u64).sum::<u64>();
             let request = codec::decode_append(request)?;
             divergence_guard.check_append(&request)?;
-            Ok::<_, Rejection>(request)
+            Ok::<_, Rejection>((request, bytes))
         };
         let requests = requests.map(to_append).take_while(|request| {
             if let Err(error) = request {
@@ -79,8 +80,9 @@ impl Node {
         let requests = Box::pin(requests.filter_map(move |request| {
             let disk_space = disk_space.clone();
             async move {
-                disk_space.await_reclaim().await;
-                request.ok()
+                let (request, bytes) = request.ok()?;
+                disk_space.admit_from_peer(bytes).await;
+                Some(request)
             }
         }));
         self.stream_append(requests)
@@ -326,8 +328,9 @@ impl Node {
         let proposal = Proposal::from_bytes(request.proposal)
             .ok_or_else(|| Malformed("a proposal without its header".to_owned()))?;
         let (_, _, batch) = proposal.parts();
+        let bytes = batch.len() as u64;
         crate::state::Command::decode_batch(batch).map_err(|error| Malformed(error.to_string()))?;
-        self.replica.storage.disk_space.await_reclaim().await;
+        self.replica.storage.disk_space.admit_from_peer(bytes).await;
         let accepted = self.proposer.accept_forwarded(proposal).await?;
         Ok(peer::ProposeResponse {
             accepted,

@@ -31,6 +31,9 @@ const RESERVE_DIVISOR: u64 = 8;
 /// Writes between two polls may use 1/N of the reserve, so that they rarely wait. The rest holds a
 /// WAL segment and the two data files of a garbage collection.
 const WRITABLE_RESERVE_DIVISOR: u64 = 4;
+/// A write takes space in a data file and in the WAL, where a large entry can leave as much of its
+/// segment unused.
+pub const COPIES_PER_WRITE: u64 = 3;
 /// The interval between polls. Times are counted in polls, so that a suspended process does not
 /// exceed them.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -286,11 +289,15 @@ impl DiskSpace {
         self.request.lock().is_some()
     }
 
-    /// Waits while the member is stalled. The writes that other members have admitted wait here,
-    /// because those members see only their own disks.
-    pub async fn await_reclaim(&self) {
+    /// Takes the space for `bytes` of writes that other members have admitted, because those members
+    /// see only their own disks. Waits while the space of the last poll is used up.
+    pub async fn admit_from_peer(&self, bytes: u64) {
+        let take = |writable: u64| (writable > 0).then(|| writable.saturating_sub(bytes * COPIES_PER_WRITE));
         for _ in 0..STALL_MAX.as_millis() / POLL_INTERVAL.as_millis() {
-            if self.writable_bytes() > 0 || self.is_full() {
+            if bytes == 0
+                || self.is_full()
+                || self.writable_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
+            {
                 return;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -407,6 +414,18 @@ mod tests {
         assert!(space.is_low() && space.writable_bytes() == 0 && !space.must_evict_readers());
         let polls = (1..100).find(|_| space.poll_with(reclaimable(30)).is_some()).unwrap();
         assert_eq!(POLL_INTERVAL * polls, STALL_MAX);
+    }
+
+    #[tokio::test]
+    async fn writes_from_peers_wait_once_they_have_used_the_space_of_a_poll() {
+        let disk = SimDisk::new();
+        disk.set_faults(Faults { capacity_bytes: Some(1000), ..Faults::default() });
+        let space = DiskSpace::new(Arc::new(disk), vec!["/".into()], DiskReserve::Bytes(100));
+        let is_admitted = |bytes| futures_util::FutureExt::now_or_never(space.admit_from_peer(bytes)).is_some();
+        for _ in 0..2 {
+            space.poll();
+            assert_eq!([200, 200, 200, 0].map(is_admitted), [true, true, false, true]);
+        }
     }
 
     #[test]

@@ -140,8 +140,6 @@ async fn compaction_frees_space_on_a_nearly_full_disk() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn burst_of_writes_leaves_the_space_for_a_flush() {
     const WRITERS: usize = 96;
-    /// The reserve of a disk that is already full.
-    const RESERVE_MIB: f64 = 20.0;
     if !can_mount() {
         return;
     }
@@ -166,7 +164,6 @@ async fn burst_of_writes_leaves_the_space_for_a_flush() {
             });
         }
         tokio::time::timeout(5 * PATIENCE, writers.join_all()).await.expect("the disk fills up");
-        until("an alarm is raised", async || members.iter().any(|member| member.log().contains("raising alarm"))).await;
 
         let client = members[0].client();
         let free_space_and_write = async || {
@@ -180,12 +177,8 @@ async fn burst_of_writes_leaves_the_space_for_a_flush() {
         for _ in 0..24 {
             until("a write succeeds", free_space_and_write).await;
         }
-        // A shortage names the free space with the ballast, and the space for the flush and the reserve.
-        let log: String = members.iter().map(processes::Member::log).collect();
-        for line in log.lines().filter(|line| line.contains("raising alarm")) {
-            let mib_before =
-                |text| line.split(text).next().unwrap().rsplit(' ').next().unwrap().parse::<f64>().unwrap();
-            assert!(mib_before(" MiB are needed") - mib_before(" MiB left") <= RESERVE_MIB, "{line}");
+        for member in &members {
+            assert!(!member.log().contains("No space left on device"), "{}", member.log());
         }
     }
 }
