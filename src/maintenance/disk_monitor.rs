@@ -8,13 +8,16 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::retained_tombstones::RetainedTombstones;
 use crate::base::blocking;
 use crate::config::DiskReserve;
 use crate::persist::Storage;
 use crate::raft::Node;
 use crate::state::Eviction;
 use crate::storage::ballast;
-use crate::storage::disk_space::{COPIES_PER_WRITE, POLL_INTERVAL, Reclaimable, reserve_size_bytes};
+use crate::storage::disk_space::{
+    COPIES_PER_WRITE, POLL_INTERVAL, Reclaimable, delete_reserve_bytes, reserve_size_bytes,
+};
 use crate::storage::fs::Space;
 
 /// The ballast holds this many data files of the target size, but at most half of the default reserve.
@@ -22,7 +25,7 @@ const BALLAST_FILES: u64 = 3;
 /// The ballast is kept for this long after the space has run out. A program that is filling the disk
 /// would otherwise take it too.
 const BALLAST_RELEASE_DELAY: Duration = Duration::from_secs(1);
-/// The ballast also holds a tombstone for every key, if those would take 1/N of the free space.
+/// The ballast also holds the space for deletes, if that is 1/N of the free space.
 const TOMBSTONE_FREE_DIVISOR: u64 = 64;
 /// A blocked WAL gets this much of the ballast per poll, which is one small segment.
 const WAL_STEP_BYTES: u64 = 1 << 20;
@@ -45,6 +48,7 @@ pub struct DiskMonitor {
     since_eviction: Duration,
     /// True if the caches have been dropped in the current shortage.
     has_dropped_caches: bool,
+    tombstones: RetainedTombstones,
 }
 
 impl DiskMonitor {
@@ -57,6 +61,7 @@ impl DiskMonitor {
             allocate_at: Duration::ZERO,
             since_eviction: Duration::ZERO,
             has_dropped_caches: false,
+            tombstones: RetainedTombstones::default(),
         };
         monitor.measure();
         monitor
@@ -68,6 +73,7 @@ impl DiskMonitor {
             tokio::time::sleep(self.storage.state.clock.until_next(POLL_INTERVAL)).await;
             let reclaimable = self.measure();
             self.reclaim();
+            self.tombstones.poll(&self.node, reclaimable);
             if let Some(bytes) = self.next_ballast_bytes(reclaimable) {
                 self.resize_ballast(bytes).await;
             }
@@ -83,11 +89,12 @@ impl DiskMonitor {
             bytes: self.reclaimable_bytes(),
             ballast_bytes,
             is_flush_rejected: self.storage.flusher.failures().flush_lacks_space(),
+            needs_write: self.tombstones.needs_write(),
             reserve_bytes_min: self.wanted_ballast_bytes(ballast_bytes > 0),
             unflushed_bytes: self.node.store().unflushed_bytes() as u64,
         };
         space.write_budget.refill(|| {
-            space.set_flush_bytes(self.unapplied_bytes() + self.node.store().flush_bytes_max());
+            space.set_flush_bytes(self.unapplied_bytes() + self.node.store().flush_bytes_max() + self.delete_bytes());
             space.poll_with(reclaimable);
             space.writable_bytes().div_ceil(COPIES_PER_WRITE * self.node.voters().len().max(1) as u64)
         });
@@ -99,6 +106,12 @@ impl DiskMonitor {
         self.storage.wal.bytes_after(self.storage.state.applied_index())
     }
 
+    /// Returns the space that is set aside for the tombstones of future deletes.
+    fn delete_bytes(&self) -> u64 {
+        self.state_space()
+            .map_or(0, |space| delete_reserve_bytes(self.node.store().future_tombstone_bytes_max(), space))
+    }
+
     fn reclaimable_bytes(&self) -> u64 {
         let Storage { wal, flusher, snapshots, .. } = &*self.storage;
         let store = self.node.store();
@@ -107,7 +120,7 @@ impl DiskMonitor {
         let is_compacting = flusher.compacted_revision() < store.compact_revision();
         let history_bytes = if is_compacting { store.sizes().history_bytes } else { 0 };
         // The space that is set aside for the next flush may be far more than it needs.
-        let unflushed_bytes = self.unapplied_bytes() + store.unflushed_bytes() as u64;
+        let unflushed_bytes = self.unapplied_bytes() + store.flush_bytes_max();
         wal.closed_segment_bytes() + garbage_bytes + history_bytes + unflushed_bytes + snapshots.spill_files().bytes()
     }
 
@@ -187,7 +200,7 @@ impl DiskMonitor {
         if wal.lacks_space() {
             return (reclaimable.ballast_bytes > 0).then_some(reclaimable.ballast_bytes.saturating_sub(WAL_STEP_BYTES));
         }
-        let target_bytes = wanted_bytes + self.tombstone_bytes(reclaimable);
+        let target_bytes = wanted_bytes + self.tombstone_bytes();
         if reclaimable.ballast_bytes > target_bytes + wanted_bytes && !disk_space.is_full() {
             return Some(target_bytes);
         }
@@ -204,8 +217,8 @@ impl DiskMonitor {
 
     /// Returns the part of the ballast for tombstones, because those at the compacted revision must be
     /// flushed. It is 0 if they are negligible on this disk, so that a large store does not grow by them.
-    fn tombstone_bytes(&self, reclaimable: Reclaimable) -> u64 {
-        let bytes = self.node.store().flush_bytes_max().saturating_sub(reclaimable.unflushed_bytes);
+    fn tombstone_bytes(&self) -> u64 {
+        let bytes = self.delete_bytes();
         let is_notable = self.state_space().is_some_and(|space| bytes > space.free_bytes / TOMBSTONE_FREE_DIVISOR);
         if is_notable { bytes } else { 0 }
     }

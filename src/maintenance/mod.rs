@@ -10,6 +10,7 @@ pub mod disk_usage;
 
 mod key_rotation;
 pub mod prefix_stats;
+mod retained_tombstones;
 pub mod retention;
 pub mod scrub;
 pub mod space_alarm;

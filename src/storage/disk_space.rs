@@ -28,6 +28,9 @@ use crate::config::DiskReserve;
 /// Default reserve. On a small file system it is capped at `1 / RESERVE_DIVISOR` of the capacity.
 const RESERVE_BYTES: u64 = 64 << 20;
 const RESERVE_DIVISOR: u64 = 8;
+/// At most 1/N of a file system is set aside for tombstones. Those of tiny records are almost as large
+/// as the records, and would take half of the disk.
+const DELETE_RESERVE_DIVISOR: u64 = 16;
 /// Writes between two polls may use 1/N of the reserve, so that they rarely wait. The rest holds a
 /// WAL segment and the two data files of a garbage collection.
 const WRITABLE_RESERVE_DIVISOR: u64 = 4;
@@ -51,6 +54,11 @@ pub fn reserve_size_bytes(reserve: DiskReserve, space: Space) -> u64 {
         DiskReserve::Bytes(bytes) => bytes,
         DiskReserve::Off => 0,
     }
+}
+
+/// Returns the space that is set aside for deletes whose tombstones may take `bytes`.
+pub fn delete_reserve_bytes(bytes: u64, space: Space) -> u64 {
+    bytes.min(space.total_bytes / DELETE_RESERVE_DIVISOR)
 }
 
 /// Describes a file system that has too little free space.
@@ -108,6 +116,8 @@ pub struct Reclaimable {
     pub unflushed_bytes: u64,
     /// True if that flush has failed for lack of space.
     pub is_flush_rejected: bool,
+    /// True if the space can be reclaimed only after another write, which must therefore be admitted.
+    pub needs_write: bool,
 }
 
 /// The result of the last poll.
@@ -218,6 +228,10 @@ impl DiskSpace {
             if free_bytes.saturating_add(awaited_bytes) < needed_bytes {
                 reading.shortage.get_or_insert_with(|| Shortage { dir: dir.clone(), free_bytes, needed_bytes });
             }
+        }
+        if reclaimable.needs_write {
+            reading.shortage = None;
+            writable_bytes = writable_bytes.max(1);
         }
         if writable_bytes == 0 {
             reading.stalled_for = previous.stalled_for + POLL_INTERVAL;

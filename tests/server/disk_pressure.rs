@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use kelson::proto::etcdserverpb as pb;
 use rustix::process::Signal;
 
-use crate::common::{delete, put, range, until};
+use crate::common::{delete, put, range, then, until};
 use crate::namespaces::can_mount;
 use crate::processes::{self, Member};
 
@@ -46,10 +46,11 @@ async fn write(member: &Member, numbers: std::ops::Range<usize>) {
     }
 }
 
-async fn compact(member: &Member) {
+async fn compact(member: &Member) -> i64 {
     let mut kv = member.client().kv(0);
     let revision = kv.range(range("none", "")).await.unwrap().into_inner().header.unwrap().revision;
     kv.compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
+    revision
 }
 
 async fn count(member: &Member) -> Option<usize> {
@@ -104,6 +105,40 @@ async fn completely_full_disk_recovers_after_a_delete_and_a_compaction() {
     compact(&member).await;
     write(&member, 0..20).await;
     assert!(count(&member).await >= Some(KEYS / 2 + 10));
+}
+
+/// Without values, the tombstones are as large as the data, and cannot fit beside it.
+#[tokio::test]
+async fn keys_without_values_fill_the_disk_and_can_all_be_deleted() {
+    const KEY_BYTES: usize = 4096;
+    if !can_mount() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = on_small_disk(dir.path(), "m");
+    member.start("", "new");
+    member.ready().await;
+    let new_key = |_| {
+        let mut key = vec![b'0'; KEY_BYTES];
+        getrandom::fill(&mut key[1..]).unwrap();
+        let request = pb::PutRequest { key: key.into(), ..Default::default() };
+        pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(request)) }
+    };
+    for _ in 0..KEYS {
+        // A data file has each key twice.
+        let txn = then((0..VALUE_BYTES / KEY_BYTES / 2).map(new_key).collect());
+        until("a write succeeds", async || member.client().kv(0).txn(txn.clone()).await.is_ok()).await;
+    }
+    assert!(!member.log().contains("raising alarm"), "{}", member.log());
+
+    let mut filler = fs::File::create(mounted_data(&member).with_file_name("filler")).unwrap();
+    io::copy(&mut io::repeat(1).take(64 << 20), &mut filler).unwrap_err();
+    until("the alarm is raised", async || member.log().contains("raising alarm")).await;
+    until("the delete succeeds", async || member.client().kv(0).delete_range(delete("0", "1")).await.is_ok()).await;
+    let revision = compact(&member).await;
+    write(&member, 0..KEYS / 4).await;
+    let after_first_write = pb::RangeRequest { revision: revision + 1, ..range("0", "2") };
+    assert_eq!(member.client().kv(0).range(after_first_write).await.unwrap().into_inner().count, 1);
 }
 
 #[tokio::test]

@@ -65,7 +65,7 @@ fn tombstones_of_all_keys_fit_in_the_announced_space() {
         }
         snapshots.save(&store, applied_state(1)).unwrap();
         let store = load(&snapshots);
-        let (bytes_max, before) = (store.flush_bytes_max(), snapshots.manifest().unwrap().file_bytes());
+        let (bytes_max, before) = (store.future_tombstone_bytes_max(), snapshots.manifest().unwrap().file_bytes());
         let all = pb::DeleteRangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() };
         apply(&store, &Command::DeleteRange(all));
         snapshots.save(&store, applied_state(2)).unwrap();
@@ -73,7 +73,7 @@ fn tombstones_of_all_keys_fit_in_the_announced_space() {
         // Tiny blocks have more overhead, so the bound is exact only at the production scale.
         let factor = Tunable::new(1, 2).get();
         assert!((bytes / factor..bytes * 2).contains(&bytes_max), "{bytes_max} announced, {bytes} written");
-        assert_eq!((store.flush_bytes_max(), load(&snapshots).flush_bytes_max()), (0, 0));
+        assert_eq!((store.future_tombstone_bytes_max(), load(&snapshots).future_tombstone_bytes_max()), (0, 0));
     }
 }
 

@@ -29,7 +29,7 @@ use crate::proto::{Record, Revision};
 use crate::state::{Meta, Store};
 use crate::storage::data_dir::{DataDir, remove_all};
 use crate::storage::data_file::{DataFiles, Writer, estimate_stored_bytes, with_path};
-use crate::storage::disk_space::{Shortage, require_free_space, reserve_size_bytes};
+use crate::storage::disk_space::{Shortage, delete_reserve_bytes, require_free_space, reserve_size_bytes};
 use crate::storage::etcd_snapshot::SnapshotReader;
 use crate::storage::fs::encrypted;
 
@@ -93,7 +93,8 @@ pub fn check_writable_afterwards(dir: &DataDir, store: &Store, reserve: DiskRese
         }
     }
     let reserve_bytes = reserve_size_bytes(reserve, space);
-    let needed_bytes = reserve_bytes.saturating_add(store.flush_bytes_max());
+    let needed_bytes = reserve_bytes
+        .saturating_add(store.flush_bytes_max() + delete_reserve_bytes(store.future_tombstone_bytes_max(), space));
     if reserve_bytes == 0 || free_bytes >= needed_bytes {
         return Ok(());
     }

@@ -82,12 +82,22 @@ impl Store {
         (data.unflushed_heap_bytes() + data.unflushed_bulk_bytes().min(memory_budget::FLUSH.bytes() as u64)) as usize
     }
 
-    /// Returns the most disk space that a flush needs if clients write nothing more, but delete every
-    /// key. No file can be deleted before that flush.
+    /// Returns the most disk space that a flush needs now. No file can be deleted before that flush.
     pub fn flush_bytes_max(&self) -> u64 {
         let data = self.data.read();
-        let unflushed_bytes = data.unflushed_heap_bytes() + data.unflushed_bulk_bytes();
-        unflushed_bytes + tombstone_bytes_max(data.index.live_keys(), data.key_bytes)
+        data.unflushed_heap_bytes() + data.unflushed_bulk_bytes()
+    }
+
+    /// Returns the most disk space that deleting every key would add to a flush.
+    pub fn future_tombstone_bytes_max(&self) -> u64 {
+        let data = self.data.read();
+        tombstone_bytes_max(data.index.live_keys(), data.key_bytes)
+    }
+
+    /// Returns the most disk space that the tombstones take, if they are all the history that is left.
+    pub fn retained_tombstone_bytes_max(&self) -> u64 {
+        let data = self.data.read();
+        tombstone_bytes_max(data.index.stale_keys(), data.sizes.history_bytes)
     }
 
     /// Returns the data files in revision order.
