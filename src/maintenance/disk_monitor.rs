@@ -96,6 +96,7 @@ impl DiskMonitor {
         space.write_budget.refill(|| {
             space.set_flush_bytes(self.unapplied_bytes() + self.node.store().flush_bytes_max() + self.delete_bytes());
             space.poll_with(reclaimable);
+            self.storage.snapshots.dir().transfer_pace().poll(space.writable_bytes());
             space.writable_bytes().div_ceil(COPIES_PER_WRITE * self.node.voters().len().max(1) as u64)
         });
         reclaimable

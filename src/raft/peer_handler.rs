@@ -330,6 +330,7 @@ impl Node {
         let (_, _, batch) = proposal.parts();
         let bytes = batch.len() as u64;
         crate::state::Command::decode_batch(batch).map_err(|error| Malformed(error.to_string()))?;
+        self.replica.storage.snapshots.dir().transfer_pace().delay_write().await;
         self.replica.storage.disk_space.admit_from_peer(bytes).await;
         let accepted = self.proposer.accept_forwarded(proposal).await?;
         Ok(peer::ProposeResponse {

@@ -16,6 +16,7 @@ pub mod etcd_snapshot;
 pub mod etcd_wal;
 pub mod fs;
 pub mod temp_dir;
+pub mod transfer_pace;
 pub mod wal;
 pub mod write_budget;
 pub mod write_gate;

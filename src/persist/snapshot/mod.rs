@@ -350,10 +350,12 @@ impl Snapshots {
         &self.0.spill_files
     }
 
-    /// Returns the free space beyond the default disk reserve, if it is known.
-    fn spare_bytes(&self) -> io::Result<Option<u64>> {
+    /// Returns the free space beyond the default disk reserve once `freed_bytes` are deleted, if it is known.
+    fn spare_bytes(&self, freed_bytes: u64) -> io::Result<Option<u64>> {
         let space = self.dir().disk().space(self.dir().path())?;
-        Ok(space.map(|space| space.free_bytes.saturating_sub(reserve_size_bytes(DiskReserve::Usual, space))))
+        Ok(space.map(|space| {
+            space.free_bytes.saturating_add(freed_bytes).saturating_sub(reserve_size_bytes(DiskReserve::Usual, space))
+        }))
     }
 
     /// Creates an unlinked file, which is encrypted like the member's other files.

@@ -23,12 +23,14 @@ use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use super::superseded::SupersededFiles;
 use super::{Snapshots, StateView, bbolt};
 use crate::base::{member_scope, memory_budget};
+use crate::config::DiskReserve;
 use crate::persist::manifest::{Manifest, StoredManifest};
 use crate::storage::data_file::format::{Framing, frame_len};
 use crate::storage::data_file::{BlockWriter, DataFile, FilePin, invalid, is_data_loss};
-use crate::storage::disk_space::require_free_space;
+use crate::storage::disk_space::{require_free_space, reserve_size_bytes};
 use crate::storage::etcd_snapshot::SnapshotReader;
 use crate::storage::fs::{self, File};
+use crate::storage::transfer_pace::TransferProgress;
 
 /// The newest format of the stream.
 pub const FORMAT: u32 = 1;
@@ -44,6 +46,7 @@ pub struct Outgoing {
     pub bytes: u64,
     parts: Box<dyn Iterator<Item = io::Result<Bytes>> + Send>,
     rest: Bytes,
+    progress: TransferProgress,
 }
 
 impl Outgoing {
@@ -67,7 +70,12 @@ impl Outgoing {
         let bytes = head.len() as u64 + files.iter().map(|file| file.meta().frame_bytes()).sum::<u64>();
         let frames: Vec<_> = files.iter().map(frames_of).collect();
         let parts = std::iter::once(Ok(head.into())).chain(frames.into_iter().flatten());
-        Ok(Self { bytes, parts: Box::new(parts), rest: Bytes::new() })
+        Ok(Self::of_parts(manifest, bytes, Box::new(parts)))
+    }
+
+    fn of_parts(manifest: &Manifest, bytes: u64, parts: Box<dyn Iterator<Item = io::Result<Bytes>> + Send>) -> Self {
+        let progress = manifest.files.first().map(|file| file.dir().transfer_pace().begin(bytes)).unwrap_or_default();
+        Self { bytes, parts, rest: Bytes::new(), progress }
     }
 
     fn in_etcd_format(manifest: &Manifest) -> io::Result<Self> {
@@ -84,7 +92,7 @@ impl Outgoing {
             Ok(part) => Some(part.inspect(|part: &Bytes| hash.iter_mut().for_each(|hash| hash.update(part)))),
             Err(_) => Some(Ok(Bytes::copy_from_slice(hash.take()?.finish().as_ref()))),
         });
-        Ok(Self { bytes: bytes + SHA256_OUTPUT_LEN as u64, parts: Box::new(parts), rest: Bytes::new() })
+        Ok(Self::of_parts(manifest, bytes + SHA256_OUTPUT_LEN as u64, Box::new(parts)))
     }
 }
 
@@ -98,7 +106,9 @@ impl Iterator for Outgoing {
                 Err(error) => return Some(Err(error)),
             }
         }
-        Some(Ok(self.rest.split_to(self.rest.len().min(CHUNK_BYTES))))
+        let chunk = self.rest.split_to(self.rest.len().min(CHUNK_BYTES));
+        self.progress.advance(chunk.len());
+        Some(Ok(chunk))
     }
 }
 
@@ -181,10 +191,14 @@ impl Snapshots {
     }
 
     /// Returns the free space if a stream of `bytes` does not fit. The default disk reserve stays
-    /// free, because the WAL may share the file system.
+    /// free, because the WAL may share the file system. The files of an interrupted transfer count as
+    /// free, because the next one deletes those that it does not reuse. Blocks.
     pub fn lacks_space_for(&self, bytes: u64) -> io::Result<Option<u64>> {
-        let free_bytes = if self.is_in_memory() { Some(memory_budget::limit_bytes()) } else { self.spare_bytes()? };
-        // The files of another leader's transfer may be what takes the space.
+        self.dir().remove_unused();
+        let received_bytes = self.0.inbox.received.lock().iter().map(|file| file.bytes()).sum();
+        let free_bytes =
+            if self.is_in_memory() { Some(memory_budget::limit_bytes()) } else { self.spare_bytes(received_bytes)? };
+        // The next offer then has the full size, which a replacement in place must know.
         Ok(free_bytes.filter(|free_bytes| bytes > *free_bytes).inspect(|_| self.0.inbox.received.lock().clear()))
     }
 
@@ -209,7 +223,11 @@ impl Incoming {
                     self.buffer.advance(MAGIC.len());
                     self.stage = Stage::Manifest;
                 }
-                Stage::Magic => self.stage = Stage::Spool(self.snapshots.create_spool()?, 0),
+                Stage::Magic => {
+                    self.snapshots.0.inbox.received.lock().clear();
+                    self.snapshots.dir().remove_unused();
+                    self.stage = Stage::Spool(self.snapshots.create_spool()?, 0);
+                }
                 Stage::Spool(file, bytes) => {
                     fs::write_with_periodic_sync(&**file, *bytes, &self.buffer)?;
                     *bytes += self.buffer.len() as u64;
@@ -276,9 +294,14 @@ impl Incoming {
         drop(received);
         let dir = self.snapshots.dir();
         dir.remove_unused();
-        let bytes = self.missing.iter().map(|pos| self.stored.files[*pos].meta.frame_bytes()).sum();
+        let bytes: u64 = self.missing.iter().map(|pos| self.stored.files[*pos].meta.frame_bytes()).sum();
         self.snapshots.delete_superseded_files(&self.stored, bytes)?;
-        require_free_space(&**dir.disk(), dir.path(), bytes)?;
+        // The offer was accepted as if the reused files were free space. If the rest does not fit beside
+        // them, they go, so that the next offer has the full size and is judged exactly.
+        let space = dir.disk().space(dir.path())?.filter(|_| self.missing.len() < self.files.len());
+        let kept_bytes = space.map_or(0, |space| reserve_size_bytes(DiskReserve::Usual, space) / 2);
+        require_free_space(&**dir.disk(), dir.path(), bytes.saturating_add(kept_bytes))
+            .inspect_err(|_| self.files.clear())?;
         self.stage = Stage::Files;
         Ok(())
     }

@@ -215,3 +215,38 @@ fn revoked_transfer_keeps_no_replaced_file() {
     assert_no_leftovers(&sender);
     assert!(slow.any(|chunk| chunk.is_err()));
 }
+
+#[test]
+fn files_of_an_interrupted_transfer_count_as_free_space() {
+    let manifest = sent(&SimDisk::new(), &Options::default());
+    let stream = stream_of(&manifest, FORMAT, &[]).unwrap();
+    let bytes = stream.len() as u64;
+    let disk = SimDisk::new();
+    let receiver = open(&disk);
+    disk.set_faults(Faults { capacity_bytes: Some(bytes * 3 / 2), ..Faults::default() });
+    assert!(receive(&receiver, &stream[..stream.len() - 1]).is_err());
+    assert_eq!(receiver.lacks_space_for(bytes).unwrap(), None);
+    assert_eq!(receiver.received_files().len(), 2);
+
+    // Reused files are not free, so the next offer must be rejected instead of failing in the same way.
+    disk.set_faults(Faults { capacity_bytes: Some(disk.used_bytes()), ..Faults::default() });
+    let rest = stream_of(&manifest, FORMAT, &receiver.received_files()).unwrap();
+    assert_eq!(receive(&receiver, &rest).err().unwrap().kind(), io::ErrorKind::StorageFull);
+    assert!(receiver.received_files().is_empty());
+    assert!(receiver.lacks_space_for(bytes).unwrap().is_some());
+}
+
+#[test]
+fn writes_are_paced_by_the_chunks_that_were_sent() {
+    let manifest = sent(&SimDisk::new(), &Options::default());
+    let pace = manifest.files[0].dir().transfer_pace();
+    for format in [FORMAT, ETCD_FORMAT] {
+        let mut outgoing = Outgoing::new(&manifest, format, &[]).unwrap();
+        pace.poll(100);
+        pace.poll(50);
+        assert!(pace.is_behind());
+        outgoing.by_ref().for_each(drop);
+        pace.poll(50);
+        assert!(!pace.is_behind());
+    }
+}

@@ -45,6 +45,7 @@ use super::disk_space::require_free_space;
 use super::encryption::{Cipher, DataKey, random_bytes};
 use super::fs::{Disk, File, OpenMode, RealDisk, SimDisk, parent_of};
 use super::temp_dir::ScratchDir;
+use super::transfer_pace::TransferPace;
 use super::write_gate::WriteGate;
 use crate::base::member_scope::MemberScope;
 use crate::base::memory_budget;
@@ -96,6 +97,7 @@ pub struct DataFiles {
     unused: Mutex<Vec<FileMeta>>,
     /// True once a failed deletion has been logged.
     has_failed_removal: AtomicBool,
+    transfer_pace: TransferPace,
     pins: Mutex<Vec<Weak<FilePin>>>,
     /// The data key and size of each file that has been opened or created, until it is deleted.
     keys: Mutex<BTreeMap<u64, (u64, u64)>>,
@@ -190,6 +192,7 @@ impl DataFiles {
             blocks: Mutex::new(Cache::new(cache_bytes.min(CACHE_BYTES_MAX.get()))),
             handles: Mutex::new(Cache::new(open_files_max(files_max).min(OPEN_FILES_MAX.get()))),
             unused: Mutex::default(),
+            transfer_pace: TransferPace::default(),
             pins: Mutex::default(),
             has_failed_removal: AtomicBool::new(false),
             keys: Mutex::default(),
@@ -226,6 +229,11 @@ impl DataFiles {
     /// Returns the directory's path.
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Returns the transfers that are reading these files.
+    pub fn transfer_pace(&self) -> &TransferPace {
+        &self.transfer_pace
     }
 
     /// Returns the settings.

@@ -125,6 +125,11 @@ pub struct DataFile {
 }
 
 impl DataFile {
+    /// Returns the file's directory.
+    pub fn dir(&self) -> &DataFiles {
+        &self.frames.dir
+    }
+
     /// Opens a file that a manifest names. Reads only its header and its block index.
     pub fn open(dir: &Arc<DataFiles>, meta: FileMeta) -> io::Result<Arc<Self>> {
         Self::from_frames(Frames::open(dir, meta)?)

@@ -97,6 +97,10 @@ impl Quota {
             Box::pin(self.raise_alarm()).await;
             return Err(state::Error::NoSpace.into());
         }
+        let pace = self.node.storage().snapshots.dir().transfer_pace();
+        if pace.is_behind() {
+            Box::pin(pace.delay_write()).await;
+        }
         let permit = match space.write_budget.try_acquire(cost) {
             Some(permit) => permit,
             None => Box::pin(self.wait_for_budget(cost)).await?,
