@@ -1,7 +1,7 @@
 //! A backup store wrapper that encrypts objects with the uploading member's keys. Object names are
 //! not encrypted, so they reveal times, revisions and log indexes.
 
-use std::io;
+use std::io::{self, Read};
 use std::sync::Arc;
 
 use super::store::{BackupStore, LocalFile, ObjectInfo};
@@ -27,8 +27,13 @@ pub fn is_key_error(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|cause| cause.is::<MissingKey>())
 }
 
-fn has_key_cause(error: &io::Error) -> bool {
-    error.get_ref().is_some_and(|cause| cause.is::<encryption::Error>())
+/// Adds the object's name to an error of decryption, and marks it for [`is_key_error`].
+fn decryption_error(name: &str, error: &io::Error) -> io::Error {
+    let text = format!("{name}: {error}");
+    match error.get_ref().is_some_and(|cause| cause.is::<encryption::Error>()) {
+        true => io::Error::new(error.kind(), MissingKey(text)),
+        false => io::Error::new(error.kind(), text),
+    }
 }
 
 impl EncryptedStore {
@@ -52,11 +57,6 @@ impl EncryptedStore {
     /// See [`Cipher::check_providers`].
     pub(super) fn check_key(&self) -> Result<(), encryption::Error> {
         self.cipher.as_ref().map_or(Ok(()), Cipher::check_providers)
-    }
-
-    /// Returns true if a fetched object is encrypted with a key that is not available.
-    pub(super) fn lacks_key_of(&self, file: &LocalFile) -> bool {
-        encrypted::check_key(&RealDisk, &file.path, self.cipher.as_ref()).is_err_and(|error| has_key_cause(&error))
     }
 
     fn admit(&self, read_key: impl FnOnce() -> io::Result<Option<WrappedKey>>) -> io::Result<()> {
@@ -88,13 +88,12 @@ impl BackupStore for EncryptedStore {
     fn get(&self, name: &str) -> io::Result<Vec<u8>> {
         let bytes = self.inner.get(name)?;
         self.admit(|| encrypted::key_of_bytes(&bytes))?;
-        encrypted::decode(self.cipher.as_ref(), bytes).map_err(|error| {
-            let (kind, text) = (error.kind(), format!("{name}: {error}"));
-            match has_key_cause(&error) {
-                true => io::Error::new(kind, MissingKey(text)),
-                false => io::Error::new(kind, text),
-            }
-        })
+        encrypted::decode(self.cipher.as_ref(), bytes).map_err(|error| decryption_error(name, &error))
+    }
+
+    fn reader<'a>(&'a self, name: &'a str) -> io::Result<Box<dyn Read + 'a>> {
+        encrypted::decode_stream(self.cipher.as_ref(), self.inner.reader(name)?, |key| self.admit(|| Ok(key.cloned())))
+            .map_err(|error| decryption_error(name, &error))
     }
 
     fn fetch(&self, name: &str) -> io::Result<LocalFile> {
@@ -110,12 +109,11 @@ impl BackupStore for EncryptedStore {
         }
     }
 
-    fn stage(&self, name: &str, bytes: u64) -> io::Result<LocalFile> {
-        self.inner.stage(name, bytes)
-    }
-
-    fn commit(&self, name: &str, file: LocalFile) -> io::Result<()> {
-        self.inner.commit(name, file)
+    fn put_stream(&self, name: &str, bytes: u64, content: &mut dyn Read) -> io::Result<u64> {
+        match self.cipher.as_ref().and_then(Cipher::current) {
+            Some(key) => self.inner.put_stream(name, bytes, &mut encrypted::encode_stream(key, content)),
+            None => self.inner.put_stream(name, bytes, content),
+        }
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {

@@ -9,9 +9,10 @@ use std::io;
 
 use super::EncryptedStore;
 use super::catalog::{BaseBackup, Catalog, parse_timeline};
+use super::encrypted::is_key_error;
 use super::store::BackupStore;
 use crate::config::Backup;
-use crate::storage::etcd_snapshot::SnapshotReader;
+use crate::storage::etcd_snapshot::verify_stream;
 
 /// Anchors that one run reads before it gives up.
 const ANCHORS_MAX: usize = 4;
@@ -70,12 +71,11 @@ fn read_anchor(store: &EncryptedStore, base: &BaseBackup) -> io::Result<Anchor> 
     if !store.exists(&base.name)? {
         return Ok(Anchor::Corrupt);
     }
-    let file = store.fetch(&base.name)?;
-    if store.lacks_key_of(&file) {
-        return Ok(Anchor::WithoutKey);
-    }
-    match SnapshotReader::open_on(&*store.disk(), &file.path).and_then(|file| file.verify_hash()) {
-        Ok(_) => Ok(Anchor::Intact),
+    match store.reader(&base.name).and_then(verify_stream) {
+        Ok(()) => Ok(Anchor::Intact),
+        Err(error) if is_key_error(&error) => Ok(Anchor::WithoutKey),
+        // A failed request says nothing about the object.
+        Err(error) if error.kind() == io::ErrorKind::Other => Err(error),
         Err(error) => {
             tracing::warn!(name = base.name, %error, "backup: corrupt base backup; keeping the one before it");
             Ok(Anchor::Corrupt)

@@ -12,11 +12,10 @@ use super::catalog::{BaseBackup, Catalog, Segment, Timeline};
 use super::encrypted::{EncryptedStore, is_key_error};
 use super::expiry::remove_expired;
 use super::segment::{self, Record};
-use super::source::{BackupSource, TimeMark, has_commands};
+use super::source::{BackupSource, CapturedBase, TimeMark, has_commands};
 use super::store::BackupStore;
 use crate::config::Backup;
 use crate::raft::Node;
-use crate::storage::etcd_snapshot::SnapshotReader;
 use crate::storage::wal::{self, LogEntry};
 
 /// Payload size at which a segment is closed. The WAL is read in chunks of `READ_CHUNK_BYTES`.
@@ -206,19 +205,11 @@ impl UploadContext {
 
     /// Writes, verifies and commits a base backup, then removes expired objects.
     pub fn upload_base(&self, timeline: &str) -> io::Result<BaseBackup> {
-        let sizes = self.node.store().sizes();
-        // Use a unique staging name: a base backup from this member's previous term may still be
-        // running.
-        let start_millis = self.node.meter().clock.unix_millis();
-        let staging_name = format!("{timeline}/base-{:x}-{start_millis}", self.node.status().member_id);
-        let file = self.store.stage(&staging_name, sizes.live_bytes + sizes.history_bytes)?;
-        let disk = self.store.disk();
-        let (index, mark) = self.source.write_base_backup(&disk, &file.path)?;
-        SnapshotReader::open_on(&*disk, &file.path)?.verify_hash()?;
-        let bytes = std::fs::metadata(&file.path)?.len();
+        let CapturedBase { index, mark, bytes, mut content } = self.source.capture_base()?;
         let TimeMark { revision, unix_millis, .. } = mark;
         let name = BaseBackup::name(timeline, unix_millis, revision, index);
-        self.store.commit(&name, file)?;
+        let bytes = self.store.put_stream(&name, bytes, &mut content)?;
+        drop(content);
         if let Err(error) = remove_expired(&self.store, timeline, &self.options, self.node.meter().clock.unix_millis())
         {
             tracing::warn!(%error, "backup: failed to remove expired objects; retrying after the next base backup");

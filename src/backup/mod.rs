@@ -15,6 +15,7 @@
 mod bucket;
 pub mod catalog;
 mod chain;
+mod checksum;
 mod encrypted;
 mod expiry;
 mod jobs;
@@ -29,7 +30,7 @@ mod uploader;
 pub mod verify;
 
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,9 +47,6 @@ pub use encrypted::EncryptedStore;
 pub use restore_point::parse_at;
 pub use uploader::run;
 
-/// The member's snapshot directory, which also stages files for upload.
-const DATA_FILES_DIR: &str = "member/state/data";
-
 /// Maximum age of the last successful base backup, in backup intervals.
 const INTERVALS_MAX: u64 = 2;
 
@@ -59,16 +57,15 @@ const INTERVALS_MAX: u64 = 2;
 pub fn configured_store(config: &Config) -> Result<Option<Arc<dyn BackupStore>>, String> {
     let Backup { dir, url, .. } = &config.backup;
     if !url.is_empty() {
-        let staging_dir = config.data_dir.as_ref().map_or_else(std::env::temp_dir, |dir| dir.join(DATA_FILES_DIR));
-        return open_url(url, staging_dir, config.disk_reserve).map(Some);
+        return open_url(url, config.disk_reserve).map(Some);
     }
     Ok(dir.as_ref().map(|dir| Arc::new(DirectoryStore::new(dir, config.disk_reserve)) as _))
 }
 
-fn open_url(url: &str, staging_dir: PathBuf, reserve: DiskReserve) -> Result<Arc<dyn BackupStore>, String> {
+fn open_url(url: &str, reserve: DiskReserve) -> Result<Arc<dyn BackupStore>, String> {
     match url.strip_prefix("file://") {
         Some(path) => Ok(Arc::new(DirectoryStore::new(Path::new(path), reserve))),
-        None => bucket::open(url, staging_dir, reserve),
+        None => bucket::open(url),
     }
 }
 
@@ -84,7 +81,7 @@ pub fn open(from: &str, encryption: &Encryption) -> Result<(Arc<dyn BackupStore>
     let timeline = trimmed.rsplit('/').next().filter(|name| parse_timeline(name).is_some());
     let location = timeline.map_or(trimmed, |name| trimmed[..trimmed.len() - name.len()].trim_end_matches('/'));
     let store: Arc<dyn BackupStore> = if location.contains("://") {
-        open_url(location, std::env::temp_dir(), DiskReserve::Off)?
+        open_url(location, DiskReserve::Off)?
     } else {
         let dir = Path::new(if !location.is_empty() {
             location

@@ -1,14 +1,16 @@
 //! The data that backups read from a running member: a snapshot of its state, and its applied log
 //! entries. The uploader stores both, and [`ReplayState`] rebuilds a state from them.
 
-use std::io;
+use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
+use crate::base::chunk_reader::ChunkReader;
 use crate::persist::Storage;
 use crate::persist::applied_state::{AppliedState, LoadedState};
 use crate::persist::flush::spill;
-use crate::persist::snapshot::{self, StateView};
+use crate::persist::snapshot::{self, ExportStream, StateView};
 use crate::persist::wal_entry::is_proposal;
 use crate::state::{ResponseMode, Store};
 use crate::storage::data_file::DataFiles;
@@ -16,6 +18,20 @@ use crate::storage::etcd_snapshot::FileSummary;
 use crate::storage::fs::Disk;
 use crate::storage::fs::OpenMode;
 use crate::storage::wal::{self, LogEntry};
+
+/// The rate limit of a base backup, which leaves disk bandwidth for the WAL.
+const BASE_BYTES_PER_SECOND: u64 = 64 << 20;
+
+/// A base backup that has yet to be stored.
+pub(super) struct CapturedBase<R> {
+    /// The applied index.
+    pub index: u64,
+    pub mark: TimeMark,
+    /// The size of `content`.
+    pub bytes: u64,
+    /// The snapshot file, which is produced as it is read.
+    pub content: R,
+}
 
 /// A member's applied position at a wall-clock time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -62,19 +78,28 @@ impl BackupSource {
         self.storage.state.applied_state.lock().log_id.map_or(0, |id| id.leader_id.term)
     }
 
-    /// Writes the state to a snapshot file at `path`, throttled so that WAL writes are not starved.
-    /// Returns the snapshot's applied index and time mark. Blocks.
+    /// Captures the state for a base backup. Blocks.
     ///
     /// # Errors
-    /// Fails on I/O errors, with [`io::ErrorKind::StorageFull`] before writing if space is short,
-    /// and with [`io::ErrorKind::Interrupted`] if the member shuts down.
-    pub fn write_base_backup(&self, disk: &Arc<dyn Disk>, path: &Path) -> io::Result<(u64, TimeMark)> {
+    /// Fails on I/O errors.
+    pub(super) fn capture_base(&self) -> io::Result<CapturedBase<impl Read + '_>> {
         let state = StateView::capture(&self.storage.state);
-        let index = state.applied_state.log_id.map_or(0, |id| id.index);
+        let index = state.applied_state.index();
         let mark = self.time_mark_of(&state.applied_state, state.meta.revision);
-        let bytes = self.storage.state.record_bytes();
-        self.storage.snapshots.export_throttled(&state, disk, path, bytes, &self.storage.state.clock)?;
-        Ok((index, mark))
+        let storage = self.storage.clone();
+        let mut stream = ExportStream::start(state, move || check_may_continue(&storage))?;
+        let bytes = stream.bytes;
+        let progress = self.storage.snapshots.dir().transfer_pace().begin(bytes);
+        let clock = &self.storage.state.clock;
+        let mut due_at = clock.now();
+        let content = ChunkReader::new(move || {
+            let Some(chunk) = stream.next().transpose()? else { return Ok(None) };
+            progress.advance(chunk.len());
+            due_at += Duration::from_secs_f64(chunk.len() as f64 / BASE_BYTES_PER_SECOND as f64);
+            std::thread::sleep(due_at.saturating_sub(clock.now()));
+            Ok(Some(chunk))
+        });
+        Ok(CapturedBase { index, mark, bytes, content })
     }
 
     /// Reads the applied entries in `start..=end`, up to about `bytes_max` bytes. Returns at least
@@ -86,6 +111,16 @@ impl BackupSource {
         let end = end.min(self.applied_index());
         if start > end { Ok(Vec::new()) } else { self.storage.wal.read(start, end + 1, bytes_max) }
     }
+}
+
+fn check_may_continue(storage: &Storage) -> io::Result<()> {
+    if storage.snapshots.has_stopped() {
+        return Err(io::Error::other("the member is stopping"));
+    }
+    if storage.must_release_files() {
+        return Err(io::Error::other("a data file of this transfer was deleted to free disk space"));
+    }
+    Ok(())
 }
 
 /// Returns true if `entry` holds commands. Such an entry is unique even across clusters, because it
@@ -102,7 +137,7 @@ pub struct ReplayState {
 }
 
 impl ReplayState {
-    /// Loads a file written by [`BackupSource::write_base_backup`] and verifies its hash. Blocks.
+    /// Loads a base backup and verifies its hash. Blocks.
     ///
     /// # Errors
     /// Fails on I/O errors, or if the file is corrupt (usually [`io::ErrorKind::InvalidData`]).

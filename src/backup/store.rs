@@ -2,22 +2,23 @@
 //! implementation on a directory. Used by the uploader, restore and verify. All calls block.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tempfile::TempDir;
 
+use super::checksum::Checksum;
+use crate::base::chunk_reader::read_chunk;
 use crate::config::DiskReserve;
 use crate::storage::data_dir::LOST_AND_FOUND;
 use crate::storage::disk_space;
-use crate::storage::fs::{Disk, OpenMode, RealDisk, parent_of};
+use crate::storage::fs::{Disk, OpenMode, RealDisk, Stream, parent_of};
 
 /// File name suffix of an object that is still being written.
 const PARTIAL_SUFFIX: &str = ".part";
-/// Upper bound on a snapshot file's fixed overhead, on top of the overhead proportional to its
-/// records.
-pub(super) const FILE_OVERHEAD_BYTES: u64 = 1 << 20;
+/// The size of each write to a file.
+const WRITE_BYTES: usize = 256 << 10;
 
 /// Error text for an object that fails read-back verification.
 pub(super) const READ_BACK_MISMATCH: &str = "the data read back differs from the data written";
@@ -31,7 +32,7 @@ pub struct ObjectInfo {
     pub bytes: u64,
 }
 
-/// A local file that holds a fetched object, or an object staged for upload.
+/// A local file that holds a fetched object, or one that is being written.
 pub struct LocalFile {
     /// Path of the file.
     pub path: PathBuf,
@@ -61,12 +62,11 @@ impl Drop for LocalFile {
 ///
 /// Implementations must guarantee:
 /// - An object appears atomically and durably, even if the process is killed during the write.
-/// - After `put` or `commit`, the object has been read back and verified, and appears in listings.
+/// - After `put` or `put_stream`, the object has been read back and verified, and appears in listings.
 /// - An object whose upload failed may exist. It is deleted only if it is proved corrupt.
 /// - Errors name the location and the object.
 pub trait BackupStore: Send + Sync {
-    /// Returns the disk through which to access the files of [`BackupStore::stage`] and
-    /// [`BackupStore::fetch`].
+    /// Returns the disk through which to access the files of [`BackupStore::fetch`].
     fn disk(&self) -> Arc<dyn Disk> {
         Arc::new(RealDisk)
     }
@@ -98,7 +98,13 @@ pub trait BackupStore: Send + Sync {
     /// Fails if the store is unreachable or unreadable, or with [`io::ErrorKind::NotFound`].
     fn get(&self, name: &str) -> io::Result<Vec<u8>>;
 
-    /// Makes an object available as a local file.
+    /// Opens an object for reading from start to end, without a local copy.
+    ///
+    /// # Errors
+    /// See [`BackupStore::get`].
+    fn reader<'a>(&'a self, name: &'a str) -> io::Result<Box<dyn Read + 'a>>;
+
+    /// Makes an object available as a local file. For tools, because a member may have no space for it.
     ///
     /// # Errors
     /// See [`BackupStore::get`].
@@ -110,19 +116,11 @@ pub trait BackupStore: Send + Sync {
     /// Fails if the store is unreachable or unwritable, or with [`io::ErrorKind::StorageFull`].
     fn put(&self, name: &str, bytes: &[u8]) -> io::Result<()>;
 
-    /// Returns a staging file for a large object with about `bytes` of records. The caller writes
-    /// the file and passes it to [`BackupStore::commit`].
+    /// Writes a large object of about `bytes`, without a local copy. Returns its stored size.
     ///
     /// # Errors
-    /// See [`BackupStore::put`].
-    fn stage(&self, name: &str, bytes: u64) -> io::Result<LocalFile>;
-
-    /// Publishes a staged file as the object `name`. The caller must have verified the file's
-    /// checksum.
-    ///
-    /// # Errors
-    /// See [`BackupStore::put`].
-    fn commit(&self, name: &str, file: LocalFile) -> io::Result<()>;
+    /// See [`BackupStore::put`]. If `content` fails, no object appears.
+    fn put_stream(&self, name: &str, bytes: u64, content: &mut dyn Read) -> io::Result<u64>;
 
     /// Removes an object. Succeeds if the object does not exist.
     ///
@@ -158,11 +156,25 @@ impl DirectoryStore {
         LocalFile { path: self.path.join(format!("{name}{PARTIAL_SUFFIX}")), is_temporary: true, _dir: None }
     }
 
-    /// Creates the directory for a new object and checks that `bytes` fit.
-    fn prepare_dir(&self, name: &str, bytes: u64) -> io::Result<()> {
-        let path = self.object_path(name);
-        let dir = parent_of(&path);
-        RealDisk.create_dir_all(dir).map_err(with_path(dir))?;
+    /// Writes and syncs a file, and reads it back. Returns its size.
+    fn write_verified(&self, path: &Path, content: &mut dyn Read) -> io::Result<u64> {
+        let file = RealDisk.open(path, OpenMode::Create)?;
+        let mut writer = Stream::background_writer(file.clone());
+        let mut written = Checksum::default();
+        while let Some(chunk) = read_chunk(content, WRITE_BYTES)? {
+            self.require_space(parent_of(path), chunk.len() as u64)?;
+            writer.write_all(&chunk)?;
+            written.write_all(&chunk)?;
+        }
+        file.sync_all()?;
+        if Checksum::of(File::open(path)?)? != written {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, READ_BACK_MISMATCH));
+        }
+        Ok(written.bytes)
+    }
+
+    /// Checks that `bytes` fit in `dir`.
+    fn require_space(&self, dir: &Path, bytes: u64) -> io::Result<()> {
         if let Some(space) = RealDisk.space(dir).map_err(with_path(dir))? {
             // Add a quarter to the reserve, so that the member's disk space alarm does not flap
             // with each backup.
@@ -237,34 +249,29 @@ impl BackupStore for DirectoryStore {
         fs::read(&path).map_err(with_path(&path))
     }
 
+    fn reader<'a>(&'a self, name: &'a str) -> io::Result<Box<dyn Read + 'a>> {
+        let path = self.object_path(name);
+        Ok(Box::new(File::open(&path).map_err(with_path(&path))?))
+    }
+
     fn fetch(&self, name: &str) -> io::Result<LocalFile> {
         Ok(LocalFile { path: self.object_path(name), is_temporary: false, _dir: None })
     }
 
     fn put(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        self.prepare_dir(name, bytes.len() as u64)?;
-        let part = self.partial_file(name);
-        let written = RealDisk.open(&part.path, OpenMode::Create).and_then(|file| file.write_at(0, bytes));
-        written.map_err(with_path(&part.path))?;
-        if fs::read(&part.path).map_err(with_path(&part.path))? != bytes {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                format!("{}: {READ_BACK_MISMATCH}", part.path.display()),
-            ));
-        }
-        self.commit(name, part)
+        self.put_stream(name, bytes.len() as u64, &mut &*bytes).map(drop)
     }
 
-    fn stage(&self, name: &str, bytes: u64) -> io::Result<LocalFile> {
-        self.prepare_dir(name, bytes + bytes / 4 + FILE_OVERHEAD_BYTES)?;
-        Ok(self.partial_file(name))
-    }
-
-    fn commit(&self, name: &str, file: LocalFile) -> io::Result<()> {
+    fn put_stream(&self, name: &str, bytes: u64, content: &mut dyn Read) -> io::Result<u64> {
         let path = self.object_path(name);
-        File::open(&file.path).and_then(|file| file.sync_all()).map_err(with_path(&file.path))?;
-        fs::rename(&file.path, &path).map_err(with_path(&path))?;
-        RealDisk.sync_dir(parent_of(&path)).map_err(with_path(&path))
+        let dir = parent_of(&path);
+        RealDisk.create_dir_all(dir).map_err(with_path(dir))?;
+        self.require_space(dir, bytes)?;
+        let part = self.partial_file(name);
+        let bytes = self.write_verified(&part.path, content).map_err(with_path(&part.path))?;
+        fs::rename(&part.path, &path).map_err(with_path(&path))?;
+        RealDisk.sync_dir(dir).map_err(with_path(&path))?;
+        Ok(bytes)
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -318,6 +325,16 @@ mod tests {
         fs::write(store.object_path("group/other.part"), "").unwrap();
         store.sweep("group").unwrap();
         assert_eq!(store.list().unwrap(), [ObjectInfo { name: "group/object".to_owned(), bytes: 5 }]);
+    }
+
+    #[test]
+    fn failed_stream_leaves_no_object() {
+        let disk = tempfile::tempdir().unwrap();
+        let store = DirectoryStore::new(disk.path(), DiskReserve::Off);
+        let failure = crate::base::chunk_reader::ChunkReader::new(|| Err(io::ErrorKind::TimedOut.into()));
+        let mut content = io::repeat(1).take(WRITE_BYTES as u64).chain(failure);
+        assert_eq!(store.put_stream("group/object", 0, &mut content).unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(store.list().unwrap(), []);
     }
 
     #[test]

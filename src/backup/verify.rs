@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use super::catalog::{BaseBackup, Catalog, Segment, Timeline, parse_timeline};
 use super::segment::{self, Record};
 use super::store::BackupStore;
-use crate::storage::etcd_snapshot::SnapshotReader;
+use crate::storage::etcd_snapshot::verify_stream;
 
 /// The result of [`verify`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -61,9 +61,7 @@ pub fn verify(store: &dyn BackupStore, catalog: &Catalog) -> Report {
 
 /// Reads a base backup in full and checks its hash.
 pub(super) fn check_base(store: &dyn BackupStore, base: &BaseBackup) -> Result<(), String> {
-    let file = store.fetch(&base.name).map_err(|error| error.to_string())?;
-    let file = SnapshotReader::open_on(&*store.disk(), &file.path);
-    file.and_then(|file| file.verify_hash()).map(drop).map_err(|error| error.to_string())
+    store.reader(&base.name).and_then(verify_stream).map_err(|error| error.to_string())
 }
 
 /// Reads a segment and checks that it holds the entries in its name.

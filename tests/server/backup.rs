@@ -2,7 +2,7 @@
 //! crashes, corrupted files and backup store outages.
 
 mod health;
-mod network;
+pub mod network;
 mod schedules;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -665,12 +665,12 @@ impl BackupStore for Slow {
         self.place.put(name, bytes)
     }
 
-    fn stage(&self, name: &str, bytes: u64) -> io::Result<LocalFile> {
-        self.place.stage(name, bytes)
+    fn put_stream(&self, name: &str, bytes: u64, content: &mut dyn io::Read) -> io::Result<u64> {
+        self.place.put_stream(name, bytes, content)
     }
 
-    fn commit(&self, name: &str, file: LocalFile) -> io::Result<()> {
-        self.place.commit(name, file)
+    fn reader<'a>(&'a self, name: &'a str) -> io::Result<Box<dyn io::Read + 'a>> {
+        self.place.reader(name)
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {

@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use kelson::proto::etcdserverpb as pb;
 use rustix::process::Signal;
 
+use crate::backup::network::s3;
+use crate::bucket_server::BucketServer;
 use crate::common::{delete, put, range, then, until};
 use crate::namespaces::can_mount;
 use crate::processes::{self, Member};
@@ -74,6 +76,26 @@ async fn wal_for_backups_and_garbage_raise_no_alarm() {
         compact(&member).await;
     }
     assert!(!member.log().contains("raising alarm"), "{}", member.log());
+}
+
+#[tokio::test]
+async fn backup_to_an_object_store_needs_no_local_copy() {
+    if !can_mount() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let store = BucketServer::start(1);
+    let flags = ["--backup-url=s3://b", "--backup-interval=2s", "--backup-retention=2s"];
+    let mut member = on_small_disk(dir.path(), "m").with(&flags.map(str::to_owned));
+    member.environment = s3(&store.url, &[("TMPDIR", member.data.parent().unwrap().to_str().unwrap())]);
+    member.start("", "new");
+    member.ready().await;
+    write(&member, 0..KEYS).await;
+    let revision = format!("-r{}-", compact(&member).await);
+    let first_base = || store.paths().into_iter().find(|path| path.contains("/base-"));
+    // The older ones expire only after the member has read a complete one again.
+    until("only complete base backups are left", async || first_base().is_some_and(|path| path.contains(&revision)))
+        .await;
 }
 
 /// Half of each data file stays live, so no file can be deleted before another has been written.

@@ -1,15 +1,14 @@
 //! Replaces object store support in builds without the `full` feature.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::store::BackupStore;
-use crate::config::{self, DiskReserve};
+use crate::config;
 
 /// Rejects the URL, because this build has no object store support.
 ///
 /// # Errors
 /// Always.
-pub fn open(url: &str, _: PathBuf, _: DiskReserve) -> Result<Arc<dyn BackupStore>, String> {
+pub fn open(url: &str) -> Result<Arc<dyn BackupStore>, String> {
     Err(format!("{url}: {}", config::missing_feature("object stores")))
 }

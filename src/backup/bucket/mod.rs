@@ -15,7 +15,6 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -28,8 +27,9 @@ use tokio::runtime::Runtime;
 use self::environment::Environment;
 use self::prefix::Prefix;
 use self::store::Store;
-use super::store::{BackupStore, FILE_OVERHEAD_BYTES, LocalFile, ObjectInfo, READ_BACK_MISMATCH};
-use crate::config::DiskReserve;
+use super::checksum::Checksum;
+use super::store::{BackupStore, LocalFile, ObjectInfo, READ_BACK_MISMATCH};
+use crate::base::chunk_reader::{ChunkReader, read_chunk};
 use crate::storage::disk_space;
 use crate::storage::fs::RealDisk;
 
@@ -45,9 +45,6 @@ pub struct Bucket {
     url: String,
     store: Arc<dyn Store>,
     prefix: Prefix,
-    /// The local directory for files that are being uploaded or downloaded.
-    staging_dir: PathBuf,
-    reserve: DiskReserve,
     /// Failed uploads, which may be absent, intact or corrupt, with the checksums of what was sent.
     failed_uploads: Mutex<VecDeque<(String, Checksum)>>,
     /// Driven only by the threads that block on a request, so uploads put no load on other threads.
@@ -71,11 +68,10 @@ impl fmt::Debug for Bucket {
 }
 
 /// Opens the backup store at `s3://bucket/prefix`, `gs://…` or `az://…` without making a request.
-/// Large files are staged in `staging_dir`, leaving `reserve` free.
 ///
 /// # Errors
 /// Fails if the URL or the environment's settings are invalid.
-pub fn open(url: &str, staging_dir: PathBuf, reserve: DiskReserve) -> Result<Arc<dyn BackupStore>, String> {
+pub fn open(url: &str) -> Result<Arc<dyn BackupStore>, String> {
     let with_url = |error: &dyn fmt::Display| format!("{url}: {error}");
     let (scheme, rest) = url.split_once("://").ok_or_else(|| with_url(&"not a valid URL"))?;
     let prefix = rest.split_once('/').map_or("", |(_, prefix)| prefix.trim_matches('/'));
@@ -91,8 +87,6 @@ pub fn open(url: &str, staging_dir: PathBuf, reserve: DiskReserve) -> Result<Arc
         url: url.to_owned(),
         store,
         prefix: Prefix::new(prefix),
-        staging_dir,
-        reserve,
         failed_uploads: Mutex::default(),
         runtime: Some(runtime),
     }))
@@ -113,46 +107,25 @@ impl Bucket {
         self.prefix.locate(name)
     }
 
-    fn staging_file(&self, bytes: u64) -> io::Result<LocalFile> {
-        // Use the same prefix as client snapshots, so that the next start cleans up after a killed
-        // process.
-        let dir = tempfile::Builder::new().prefix("sending-").tempdir_in(&self.staging_dir)?;
-        if let Some(space) = crate::storage::fs::Disk::space(&RealDisk, dir.path())? {
-            let reserve = disk_space::reserve_size_bytes(self.reserve, space);
-            disk_space::require_free_space(&RealDisk, dir.path(), bytes + reserve + reserve / 4)?;
-        }
-        Ok(LocalFile::in_temp_dir(dir, "db"))
-    }
-
-    /// Streams an object to `on_chunk`.
-    fn read(&self, name: &str, mut on_chunk: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
-        let mut bytes = self.block_on(name, self.store.get(&self.location(name)))?.into_stream();
-        while let Some(bytes) = self.block_on(name, bytes.try_next())? {
-            on_chunk(&bytes)?;
-        }
-        Ok(())
-    }
-
-    fn upload_parts(&self, name: &str, file: &mut File) -> io::Result<()> {
+    fn upload_parts(&self, name: &str, content: &mut dyn Read, sent: &mut Checksum) -> io::Result<()> {
         let mut next = || -> io::Result<Bytes> {
-            let mut part = Vec::with_capacity(PART_BYTES);
-            file.take(PART_BYTES as u64).read_to_end(&mut part)?;
-            Ok(part.into())
+            let part = read_chunk(content, PART_BYTES)?.unwrap_or_default();
+            sent.write_all(&part)?;
+            Ok(part)
         };
         let first = next()?;
         if first.len() < PART_BYTES {
             return self.block_on(name, self.store.put(&self.location(name), first.into())).map(drop);
         }
         let mut upload = self.block_on(name, self.store.put_multipart(&self.location(name)))?;
-        let mut send = || {
-            let mut part = first.clone();
+        let mut send = |mut part: Bytes| {
             while !part.is_empty() {
                 self.block_on(name, upload.put_part(part.into()))?;
                 part = next()?;
             }
             self.block_on(name, upload.complete()).map(drop)
         };
-        let sent = send();
+        let sent = send(first);
         if sent.is_err()
             && let Err(error) = self.block_on(name, upload.abort())
         {
@@ -165,21 +138,21 @@ impl Bucket {
     }
 
     fn read_checksum(&self, name: &str) -> io::Result<Checksum> {
-        let mut checksum = Checksum::default();
-        self.read(name, |bytes| checksum.write_all(bytes))?;
-        Ok(checksum)
+        Checksum::of(self.reader(name)?)
     }
 
-    /// Uploads an object with `send`, and reads it back.
-    fn upload(&self, name: &str, sent: Checksum, send: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    /// Uploads an object with `send`, which adds its bytes to the checksum, and reads it back. Returns
+    /// its size.
+    fn upload(&self, name: &str, send: impl FnOnce(&mut Checksum) -> io::Result<()>) -> io::Result<u64> {
         if let Err(error) = self.remove_corrupt_uploads()
             && self.failed_uploads.lock().len() >= FAILED_UPLOADS_MAX
         {
             return Err(error);
         }
-        let stored = send().and_then(|()| self.read_checksum(name));
+        let mut sent = Checksum::default();
+        let stored = send(&mut sent).and_then(|()| self.read_checksum(name));
         if stored.as_ref().is_ok_and(|stored| *stored == sent) {
-            return Ok(());
+            return Ok(sent.bytes);
         }
         self.failed_uploads.lock().push_front((name.to_owned(), sent));
         stored?;
@@ -223,38 +196,36 @@ impl BackupStore for Bucket {
         }
     }
 
+    fn reader<'a>(&'a self, name: &'a str) -> io::Result<Box<dyn Read + 'a>> {
+        let mut chunks = self.block_on(name, self.store.get(&self.location(name)))?.into_stream();
+        Ok(Box::new(ChunkReader::new(move || self.block_on(name, chunks.try_next()))))
+    }
+
     fn get(&self, name: &str) -> io::Result<Vec<u8>> {
         let mut contents = Vec::new();
-        self.read(name, |bytes| {
-            contents.extend_from_slice(bytes);
-            Ok(())
-        })?;
+        self.reader(name)?.read_to_end(&mut contents)?;
         Ok(contents)
     }
 
     fn fetch(&self, name: &str) -> io::Result<LocalFile> {
         let bytes = self.block_on(name, self.store.head(&self.location(name)))?.size;
-        let local = self.staging_file(bytes)?;
-        let mut file = File::create(&local.path)?;
-        self.read(name, |bytes| file.write_all(bytes))?;
+        let dir = tempfile::Builder::new().prefix("kelson-backup-").tempdir()?;
+        disk_space::require_free_space(&RealDisk, dir.path(), bytes)?;
+        let local = LocalFile::in_temp_dir(dir, "db");
+        io::copy(&mut self.reader(name)?, &mut File::create(&local.path)?)?;
         Ok(local)
     }
 
     fn put(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        let mut sent = Checksum::default();
-        sent.write_all(bytes)?;
-        let payload = Bytes::copy_from_slice(bytes).into();
-        self.upload(name, sent, || self.block_on(name, self.store.put(&self.location(name), payload)).map(drop))
+        let send = |sent: &mut Checksum| {
+            sent.write_all(bytes)?;
+            self.block_on(name, self.store.put(&self.location(name), Bytes::copy_from_slice(bytes).into())).map(drop)
+        };
+        self.upload(name, send).map(drop)
     }
 
-    fn stage(&self, _name: &str, bytes: u64) -> io::Result<LocalFile> {
-        self.staging_file(bytes + bytes / 4 + FILE_OVERHEAD_BYTES)
-    }
-
-    fn commit(&self, name: &str, file: LocalFile) -> io::Result<()> {
-        let mut sent = Checksum::default();
-        io::copy(&mut File::open(&file.path)?, &mut sent)?;
-        self.upload(name, sent, || self.upload_parts(name, &mut File::open(&file.path)?))
+    fn put_stream(&self, name: &str, _bytes: u64, content: &mut dyn Read) -> io::Result<u64> {
+        self.upload(name, |sent| self.upload_parts(name, content, sent))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -265,28 +236,7 @@ impl BackupStore for Bucket {
     }
 
     fn sweep(&self, _group: &str) -> io::Result<()> {
-        // Objects appear atomically, and the next start removes local staging files.
-        Ok(())
-    }
-}
-
-/// The length and CRC-32 of the bytes written to it. Not CRC-32C, because the records of a segment
-/// contain their own.
-#[derive(Clone, Copy, Default, PartialEq)]
-struct Checksum {
-    bytes: u64,
-    crc: u32,
-}
-
-impl Write for Checksum {
-    fn write(&mut self, chunk: &[u8]) -> io::Result<usize> {
-        let mut hasher = crc32fast::Hasher::new_with_initial(self.crc);
-        hasher.update(chunk);
-        *self = Self { bytes: self.bytes + chunk.len() as u64, crc: hasher.finalize() };
-        Ok(chunk.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
+        // Objects appear atomically.
         Ok(())
     }
 }

@@ -70,34 +70,18 @@ impl<V: Exportable + Send + 'static> StateView<V> {
     /// # Errors
     /// Fails on an I/O error.
     pub fn write(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<FileSummary, etcd_snapshot::Error> {
-        self.write_with(disk, path, WriteOptions { hash_in_parallel: true }, |_| Ok(()))
-    }
-
-    /// Like [`StateView::write`], with options. `on_record` receives the size of each record, and
-    /// can abort the write by returning an error.
-    pub(super) fn write_with(
-        &self,
-        disk: &Arc<dyn Disk>,
-        path: &Path,
-        options: WriteOptions,
-        on_record: impl FnMut(u64) -> io::Result<()>,
-    ) -> Result<FileSummary, etcd_snapshot::Error> {
+        let options = WriteOptions { hash_in_parallel: true };
         let mut file = SnapshotWriter::create_measured_on(disk.clone(), path, &self.measure()?, options)?;
-        self.write_to(&mut file, path, on_record)?;
+        self.write_to(&mut file, path)?;
         file.finish()
     }
 
     /// Writes all buckets to `file`.
-    fn write_to(
-        &self,
-        file: &mut SnapshotWriter,
-        path: &Path,
-        mut on_record: impl FnMut(u64) -> io::Result<()>,
-    ) -> Result<(), etcd_snapshot::Error> {
+    fn write_to(&self, file: &mut SnapshotWriter, path: &Path) -> Result<(), etcd_snapshot::Error> {
         write_buckets(file, &self.applied_state, &self.meta, |file| {
             let written = self.view.for_each_record(|version, record| {
                 file.put_record(key_of(&version), &record.as_bytes()[..version.etcd_size()])?;
-                on_record(version.size.into())
+                Ok(())
             });
             written.map_err(etcd_snapshot::io_error("write", path))
         })
@@ -108,7 +92,7 @@ impl<V: Exportable + Send + 'static> StateView<V> {
         let layout = self.measure()?;
         let write = move |out| {
             let mut file = SnapshotWriter::streaming(out, &layout)?;
-            self.write_to(&mut file, Path::new("snapshot"), |_| Ok(()))?;
+            self.write_to(&mut file, Path::new("snapshot"))?;
             assert_eq!(file.finish_stream()?, layout, "the written layout must match the measured one");
             Ok(())
         };

@@ -9,29 +9,27 @@
 pub mod bbolt;
 mod build;
 pub mod convert;
+mod export_stream;
 mod repair;
 pub mod spill;
 pub mod superseded;
-mod throttle;
 pub mod transfer;
 
 use std::collections::BTreeSet;
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
 pub use self::bbolt::{ClientSnapshot, SnapshotProducer, StateView, load};
+pub use self::export_stream::ExportStream;
 use self::spill::SpillFiles;
-use self::throttle::Throttle;
 use self::transfer::Inbox;
 use super::applied_state::{AppliedState, LoadedState};
 use super::flush::flush;
 use super::manifest::{Committer, Copies, Manifest, NAMES};
 use super::raft_types::{SnapshotMeta, TypeConfig};
-use crate::base::clock::Clock;
 use crate::base::pending_io::PendingIo;
 use crate::config::DiskReserve;
 use crate::state::{Export, Meta, Store};
@@ -39,7 +37,6 @@ use crate::storage::ballast;
 use crate::storage::data_dir::{DataDir, remove_all};
 use crate::storage::data_file::{self, DataFile, DataFiles, Writer, invalid};
 use crate::storage::disk_space::{DiskSpace, reserve_size_bytes};
-use crate::storage::etcd_snapshot::WriteOptions;
 use crate::storage::fs::{Disk, File, OpenMode, RealDisk, encrypted, parent_of};
 use crate::storage::temp_dir::ScratchDir;
 use crate::storage::write_gate::WriteGate;
@@ -317,22 +314,6 @@ impl Snapshots {
     pub fn close(&self) {
         self.stop();
         self.write_gate().close();
-    }
-
-    /// Writes `state`, which has `bytes` of records, in etcd's format and at a limited rate. Fails
-    /// with [`io::ErrorKind::Interrupted`] after [`Snapshots::stop`].
-    pub fn export_throttled(
-        &self,
-        state: &StateView<Export>,
-        disk: &Arc<dyn Disk>,
-        path: &Path,
-        bytes: u64,
-        clock: &Clock,
-    ) -> io::Result<()> {
-        let has_stopped = || self.0.has_stopped.load(Ordering::Acquire);
-        let mut throttle = Throttle::begin(clock, &**disk, parent_of(path), bytes, &has_stopped)?;
-        state.write_with(disk, path, WriteOptions::default(), |bytes| throttle.consume(bytes))?;
-        Ok(())
     }
 
     /// Prepares `state` for streaming to clients. It gets a spill file only if `disk_space` can spare

@@ -11,18 +11,16 @@
 //! interrupted transfer, and the sender omits them from the next one.
 
 use std::collections::VecDeque;
-use std::io::{self, Write};
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::mpsc::{SyncSender, sync_channel};
 
 use bytes::{Buf, Bytes, BytesMut};
 use parking_lot::Mutex;
-use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 use super::superseded::SupersededFiles;
-use super::{Snapshots, StateView, bbolt};
-use crate::base::{member_scope, memory_budget};
+use super::{ExportStream, Snapshots, StateView, bbolt};
+use crate::base::memory_budget;
 use crate::config::DiskReserve;
 use crate::persist::manifest::{Manifest, StoredManifest};
 use crate::storage::data_file::format::{Framing, frame_len};
@@ -56,7 +54,8 @@ impl Outgoing {
     /// Fails if the state cannot be loaded for a peer of an earlier release.
     pub fn new(manifest: &Manifest, format: u32, received: &[u64]) -> io::Result<Self> {
         if format < FORMAT {
-            return Self::in_etcd_format(manifest);
+            let stream = ExportStream::start(StateView::of_manifest(manifest)?, || Ok(()))?;
+            return Ok(Self::of_parts(manifest, stream.bytes, Box::new(stream)));
         }
         let is_sent = |file: &&Arc<DataFile>| !received.contains(&file.meta().id());
         let mut head = MAGIC.to_vec();
@@ -76,23 +75,6 @@ impl Outgoing {
     fn of_parts(manifest: &Manifest, bytes: u64, parts: Box<dyn Iterator<Item = io::Result<Bytes>> + Send>) -> Self {
         let progress = manifest.files.first().map(|file| file.dir().transfer_pace().begin(bytes)).unwrap_or_default();
         Self { bytes, parts, rest: Bytes::new(), progress }
-    }
-
-    fn in_etcd_format(manifest: &Manifest) -> io::Result<Self> {
-        let (bytes, produce) = StateView::of_manifest(manifest)?.stream()?;
-        let (sender, receiver) = sync_channel(1);
-        member_scope::spawn_thread("export", move || {
-            if let Err(error) = produce(Box::new(Pipe(sender.clone()))) {
-                // The transfer may have ended.
-                drop(sender.send(Err(error)));
-            }
-        })?;
-        let mut hash = Some(Context::new(&SHA256));
-        let parts = std::iter::from_fn(move || match receiver.recv() {
-            Ok(part) => Some(part.inspect(|part: &Bytes| hash.iter_mut().for_each(|hash| hash.update(part)))),
-            Err(_) => Some(Ok(Bytes::copy_from_slice(hash.take()?.finish().as_ref()))),
-        });
-        Ok(Self::of_parts(manifest, bytes + SHA256_OUTPUT_LEN as u64, Box::new(parts)))
     }
 }
 
@@ -136,19 +118,6 @@ fn frames_of(file: &Arc<DataFile>) -> impl Iterator<Item = io::Result<Bytes>> + 
             frames.into()
         }))
     })
-}
-
-struct Pipe(SyncSender<io::Result<Bytes>>);
-
-impl Write for Pipe {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.send(Ok(Bytes::copy_from_slice(bytes))).map_err(|_| io::ErrorKind::BrokenPipe)?;
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
 }
 
 /// The state that a receiver keeps from one transfer to the next.

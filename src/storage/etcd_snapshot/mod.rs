@@ -37,7 +37,7 @@ use crate::storage::backend::RevisionKey;
 
 pub use self::bolt_reader::{Cursor, Entry};
 pub use self::bolt_writer::Layout;
-pub use self::check::HashCheck;
+pub use self::check::verify_stream;
 pub use self::hash_kv::{HashError, HashKv};
 pub use self::live_keys::{LiveKeySummary, LiveKeys};
 pub use self::reader::{Records, SnapshotReader};

@@ -13,7 +13,7 @@
 //!           `encryption::data_key`, with file_id and chunk_number:u64le as associated data
 //! ```
 
-use std::io;
+use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use prost::Message;
 
 use super::{Disk, File, Kind, Lock, OpenMode, PAGE_BYTES, RealDisk, Space};
+use crate::base::chunk_reader::{ChunkReader, read_chunk};
 use crate::config::Encryption;
 use crate::proto::keys::WrappedKey;
 use crate::storage::encryption::{Cipher, DataKey, OVERHEAD_BYTES};
@@ -112,6 +113,38 @@ pub fn decode(cipher: Option<&Cipher>, bytes: Vec<u8>) -> io::Result<Vec<u8>> {
         plaintext.extend_from_slice(&key.decrypt(&header.aad(number), chunk).ok_or_else(corrupt)?);
     }
     Ok(plaintext)
+}
+
+/// Like [`encode`], for a stream.
+pub(crate) fn encode_stream(key: Arc<DataKey>, mut plaintext: impl Read) -> impl Read {
+    let header = Header::new(&key);
+    let mut numbers = 0..;
+    io::Cursor::new(header.encode()).chain(ChunkReader::new(move || {
+        let chunk = read_chunk(&mut plaintext, CHUNK_BYTES)?.zip(numbers.next());
+        Ok(chunk.map(|(chunk, number)| key.encrypt(&header.aad(number), &chunk).into()))
+    }))
+}
+
+/// Like [`decode`], for a stream. `admit` sees the stream's key first, and may reject it.
+pub(crate) fn decode_stream<'a>(
+    cipher: Option<&Cipher>,
+    mut stream: impl Read + 'a,
+    admit: impl FnOnce(Option<&WrappedKey>) -> io::Result<()>,
+) -> io::Result<Box<dyn Read + 'a>> {
+    let start = read_chunk(&mut stream, KEY_BYTES_MAX + PAGE_BYTES)?.unwrap_or_default();
+    let header = Header::decode(&start)?;
+    admit(header.as_ref().map(|header| &header.key))?;
+    let mut stream = io::Cursor::new(start).chain(stream);
+    let Some(header) = header else { return Ok(Box::new(stream)) };
+    let key = header.data_key(cipher)?;
+    read_chunk(&mut stream, header.bytes())?;
+    let mut numbers = 0..;
+    Ok(Box::new(ChunkReader::new(move || {
+        let Some((chunk, number)) = read_chunk(&mut stream, ENCRYPTED_CHUNK_BYTES)?.zip(numbers.next()) else {
+            return Ok(None);
+        };
+        Ok(Some(key.decrypt(&header.aad(number), &chunk).ok_or_else(corrupt)?.into()))
+    })))
 }
 
 fn corrupt() -> io::Error {
