@@ -163,6 +163,7 @@ async fn keys_without_values_fill_the_disk_and_can_all_be_deleted() {
     assert_eq!(member.client().kv(0).range(after_first_write).await.unwrap().into_inner().count, 1);
 }
 
+/// The follower restarts itself, although an upgrade has removed its binary.
 #[tokio::test]
 async fn lagging_follower_returns_without_space_for_a_second_copy() {
     if !can_mount() {
@@ -170,7 +171,14 @@ async fn lagging_follower_returns_without_space_for_a_second_copy() {
     }
     let dir = tempfile::tempdir().unwrap();
     let mut members = ["a", "b", "c"].map(|name| on_small_disk(dir.path(), name));
+    let package = tempfile::tempdir_in(Path::new(processes::KELSON).parent().unwrap()).unwrap();
+    let binary = package.path().join("kelson");
+    fs::hard_link(processes::KELSON, &binary).unwrap();
+    for member in &mut members {
+        member.mounts = member.mounts.take().map(|mounts| format!("{mounts}; exec '{}' \"$@\"", binary.display()));
+    }
     processes::start_all(&mut members).await;
+    package.close().unwrap();
     let place = processes::leader(&members).await;
     let leader = &members[place];
     let follower = &members[(place + 1) % 3];

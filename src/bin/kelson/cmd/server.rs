@@ -4,6 +4,7 @@
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::CommandExt as _;
+use std::path::Path;
 use std::process::{Command, ExitCode};
 
 use kelson::Config;
@@ -104,16 +105,18 @@ async fn run_member(
 /// on failure.
 fn restart_process() -> io::Error {
     log_backlog::flush(log_backlog::EXIT_TIMEOUT);
-    let mut args = std::env::args_os();
-    match std::env::current_exe() {
-        Ok(binary) => {
-            // Linux adds this suffix after a package upgrade has replaced the file.
-            let replaced = binary.to_str().and_then(|path| path.strip_suffix(" (deleted)"));
-            let mut command = replaced.map_or_else(|| Command::new(&binary), Command::new);
-            command.arg0(args.next().unwrap_or_default()).args(args).exec()
-        }
-        Err(error) => error,
-    }
+    let exec = |binary: &Path| {
+        let mut args = std::env::args_os();
+        Command::new(binary).arg0(args.next().unwrap_or_default()).args(args).exec()
+    };
+    let binary = std::env::current_exe().unwrap_or_default();
+    // Linux adds this suffix after a package upgrade has replaced the file.
+    let replaced = binary.to_str().and_then(|path| path.strip_suffix(" (deleted)"));
+    let error = exec(replaced.map_or(&binary, Path::new));
+    // An upgrade may also have left nothing at that path. This link comes second, because it changes
+    // the name of the process.
+    let running = Path::new("/proc/self/exe");
+    if running.exists() { exec(running) } else { error }
 }
 
 /// Logs that this member was removed from the cluster. As in etcd, the process then exits
