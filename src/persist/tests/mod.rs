@@ -330,3 +330,11 @@ fn spilling_bounds_the_heap_and_the_files() {
     disk.sync_dir(DIR.as_ref()).unwrap();
     assert!(disk.used_bytes() < 3 * store.sizes().live_bytes, "{} bytes", disk.used_bytes());
 }
+
+#[test]
+fn recorded_manifest_keeps_its_compaction_hint() {
+    let recorded = include_bytes!("../../../tests/fixtures/manifest-1-compacted");
+    let stored = super::manifest::StoredManifest::from_bytes(recorded).unwrap();
+    assert!(stored.is_compaction_done);
+    assert_eq!(stored.to_bytes(), recorded);
+}
