@@ -15,11 +15,12 @@ use crate::base::memory_budget;
 use crate::persist::manifest::Manifest;
 use crate::proto::Revision;
 use crate::storage::backend::{self, Backend, Error, RevisionKey, WriteBatch};
-use crate::storage::data_file::is_data_loss;
+use crate::storage::data_file::{DataFile, is_data_loss};
 
 const BATCH_BYTES: usize = 1 << 20;
-/// The space that the backend may take for an entry block: twice its usual size.
-const STORED_BLOCK_BYTES: u64 = 8 << 10;
+const USUAL_BLOCK_BYTES: usize = 4 << 10;
+/// The space that the backend may take for an entry block.
+const STORED_BLOCK_BYTES: u64 = 2 * USUAL_BLOCK_BYTES as u64;
 /// The backend reads and writes over a hundred blocks at once, so a block with a very long key is
 /// left out.
 const BLOCK_BYTES_MAX: usize = 16 << 10;
@@ -57,35 +58,42 @@ pub fn read(backend: &dyn Backend) -> Result<Vec<(Revision, bytes::Bytes)>, Erro
     Ok(blocks)
 }
 
+/// Returns the file, number, first revision and checksum of each block that the index should hold:
+/// the oldest, which change least, up to the size of the backend's cache. Reading more takes a reopen
+/// of sled for each cacheful, which costs a start far more than reading them from the data files.
+fn wanted_blocks(manifest: &Manifest) -> impl Iterator<Item = (&DataFile, usize, Revision, u32)> {
+    let files = manifest.files.iter().map(|file| &**file);
+    let blocks = files.flat_map(|file| file.entry_blocks().map(move |(number, first, crc)| (file, number, first, crc)));
+    blocks.take(memory_budget::INDEX_BACKEND.bytes() / USUAL_BLOCK_BYTES)
+}
+
 impl OpenIndex {
     /// Estimates the space that [`OpenIndex::update`] needs. It deletes obsolete blocks last.
     pub(super) fn growth_bytes_max(&self, manifest: &Manifest) -> u64 {
-        let blocks = manifest.files.iter().flat_map(|file| file.entry_blocks());
-        blocks.filter(|(_, first, crc)| self.checksums.get(first) != Some(crc)).count() as u64 * STORED_BLOCK_BYTES
+        let blocks = wanted_blocks(manifest);
+        blocks.filter(|(_, _, first, crc)| self.checksums.get(first) != Some(crc)).count() as u64 * STORED_BLOCK_BYTES
     }
 
     /// Makes the backend match `manifest`. After an error, it must be opened again.
     pub(super) fn update(&mut self, manifest: &Manifest, is_cancelled: impl Fn() -> bool) -> Result<(), Error> {
         let key = |Revision { main, sub }| RevisionKey { main, sub, tombstone: false }.encode();
         let (mut obsolete, mut batch) = (std::mem::take(&mut self.checksums), WriteBatch::default());
-        for file in &manifest.files {
-            for (number, first, crc) in file.entry_blocks() {
-                if obsolete.get(&first) != Some(&crc) {
-                    match file.read_block(number) {
-                        Ok(block) if block.len() > BLOCK_BYTES_MAX => batch.delete(&key(first)),
-                        Ok(block) => batch.put(&key(first), &block),
-                        Err(error) if is_data_loss(&error) => {
-                            file.mark_damaged();
-                            continue;
-                        }
-                        Err(source) => return Err(Error::Io { what: "read", path: file.path(), source }),
+        for (file, number, first, crc) in wanted_blocks(manifest) {
+            if obsolete.get(&first) != Some(&crc) {
+                match file.read_block(number) {
+                    Ok(block) if block.len() > BLOCK_BYTES_MAX => batch.delete(&key(first)),
+                    Ok(block) => batch.put(&key(first), &block),
+                    Err(error) if is_data_loss(&error) => {
+                        file.mark_damaged();
+                        continue;
                     }
+                    Err(source) => return Err(Error::Io { what: "read", path: file.path(), source }),
                 }
-                obsolete.remove(&first);
-                self.checksums.insert(first, crc);
-                if batch.bytes() >= BATCH_BYTES {
-                    self.write(&mut batch, &is_cancelled)?;
-                }
+            }
+            obsolete.remove(&first);
+            self.checksums.insert(first, crc);
+            if batch.bytes() >= BATCH_BYTES {
+                self.write(&mut batch, &is_cancelled)?;
             }
         }
         for first in obsolete.into_keys() {

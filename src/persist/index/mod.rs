@@ -1,4 +1,4 @@
-//! The index on the disk: the keys and metadata of all versions, in sled, from which a start loads.
+//! The index on the disk: the keys and metadata of versions, in sled, from which a start loads.
 //!
 //! It is derived from the data files, and a start takes from them whatever it lacks. It has its own
 //! thread, so that a slow or failed backend delays no flush. An embedded member has no index.

@@ -112,6 +112,30 @@ async fn stale_or_foreign_index_is_harmless_and_catches_up() {
 }
 
 #[tokio::test]
+async fn index_holds_no_more_than_its_cache() {
+    crate::base::member_scope::standalone(async {
+        crate::base::memory_budget::set_limit(64 << 20);
+        let snapshots = open(&SimDisk::new());
+        let store = Store::new();
+        // Each key fills an entry block.
+        for number in 0..1100 {
+            let put = pb::PutRequest { key: format!("{number:<4200}").into(), ..Default::default() };
+            store.apply(&Command::Put(put)).0.response.unwrap();
+        }
+        snapshots.save(&store, applied_state(3)).unwrap();
+        let backend = SharedBackend::default();
+        let shared = backend.clone();
+        let index = Index::new(Box::new(move || Ok(Box::new(shared.clone()))), None, false);
+        start_with(&snapshots, load(&snapshots), index, None).0.close().await;
+        let blocks = EntryBlocks::from_stream(index::read(&backend).unwrap().into_iter());
+        let (loaded, missing) = snapshots.manifest().unwrap().load_with(blocks).unwrap();
+        assert_eq!(missing, 1100 - 1024);
+        assert_eq!(loaded.store.hash_kv(0).unwrap().hash, store.hash_kv(0).unwrap().hash);
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn slow_or_failed_index_delays_no_commit() {
     let (disk, barrier) = (SimDisk::new(), Arc::new(std::sync::Barrier::new(2)));
     let mut first_open = Some(barrier.clone());
