@@ -89,7 +89,8 @@ pub fn decode_append(request: peer::AppendRequest) -> Result<AppendEntriesReques
     ])?;
     let are_consecutive =
         entries.windows(2).all(|pair| pair[0].log_id.index.checked_add(1) == Some(pair[1].log_id.index));
-    if !are_consecutive {
+    let next_index = previous.map_or(0, |id| id.index + 1);
+    if !are_consecutive || entries.first().is_some_and(|first| first.log_id.index != next_index) {
         return Err(Malformed("entries are not consecutive".to_owned()));
     }
     Ok(AppendEntriesRequest {
@@ -226,7 +227,11 @@ mod tests {
     fn malformed_requests_are_rejected() {
         let vote = Some(peer::Ballot { term: 1, member_id: 2, committed: true });
         let entry = |index, kind| peer::Entry { term: 1, index, kind, payload: Bytes::new() };
-        let request = |entries| peer::AppendRequest { vote, entries, ..Default::default() };
+        let previous = Some(peer::LogId { term: 1, index: 0 });
+        let request = |entries| peer::AppendRequest { vote, previous, entries, ..Default::default() };
+        assert!(decode_append(request(vec![entry(2, 0)])).is_err(), "a gap after the previous entry");
+        let headless = peer::AppendRequest { previous: None, ..request(vec![entry(1, 0)]) };
+        assert!(decode_append(headless).is_err(), "a gap at the start of the log");
         assert!(decode_append(request(vec![entry(1, 0), entry(2, 0)])).is_ok());
         assert!(decode_append(request(vec![entry(1, 0), entry(3, 0)])).is_err(), "a gap");
         assert!(decode_append(request(vec![entry(1, 9)])).is_err(), "an unknown kind");

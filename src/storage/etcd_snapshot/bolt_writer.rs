@@ -343,17 +343,18 @@ impl BoltWriter {
     /// Appends an entry to the current bucket.
     ///
     /// # Errors
-    /// Fails if a write fails.
+    /// Fails if a write fails, or the entry exceeds bbolt's limits.
     ///
     /// # Panics
-    /// Panics if no bucket is open, `key` is not greater than the previous key, or the entry
-    /// exceeds bbolt's limits.
+    /// Panics if no bucket is open, or `key` is not greater than the previous key.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
         let open = self.open.as_mut().expect("a bucket was started");
-        assert!(
-            !key.is_empty() && key.len() <= KEY_BYTES_MAX && value.len() <= VALUE_BYTES_MAX,
-            "the entry is outside bbolt's size limits"
-        );
+        // The names of users and roles are keys, and those of a restored snapshot have any length.
+        if key.is_empty() || key.len() > KEY_BYTES_MAX || value.len() > VALUE_BYTES_MAX {
+            let reason =
+                format!("bbolt cannot store a key of {} bytes with a value of {} bytes", key.len(), value.len());
+            return Err(io_error("write", &self.path)(std::io::Error::new(std::io::ErrorKind::InvalidInput, reason)));
+        }
         match &mut open.last_key {
             Some(last) => {
                 assert!(&last[..] < key, "keys must ascend: {} after {}", key.escape_ascii(), last.escape_ascii());

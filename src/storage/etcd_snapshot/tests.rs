@@ -142,6 +142,16 @@ fn out_of_order_key_panics() {
 }
 
 #[test]
+fn name_outside_bbolts_limits_is_an_error() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut writer = SnapshotWriter::create(&dir.path().join("snapshot")).unwrap();
+    writer.start_bucket(Bucket::AuthUsers).unwrap();
+    for name in [Vec::new(), vec![b'u'; 32769]] {
+        assert!(writer.put(&name, b"").unwrap_err().to_string().contains("bbolt cannot store"));
+    }
+}
+
+#[test]
 fn large_bucket_builds_multi_level_tree() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("snapshot");
