@@ -95,6 +95,7 @@ impl CompactionHashes {
         let mut state = self.state.lock();
         state.pending.pop_front();
         state.hashes.extend(hash);
+        debug_assert!(state.hashes.iter().is_sorted_by_key(|hash| hash.revision), "the hashes are in revision order");
         if state.hashes.len() > HASHES_MAX {
             state.hashes.pop_front();
         }

@@ -94,6 +94,11 @@ fn replace(store: &Store, files: &[Arc<DataFile>], dir: &Arc<DataFiles>, decompr
             return Err(error);
         }
     }
-    store.replace_files(files, writer.finish()?);
+    let rewritten = writer.finish()?;
+    // A block that disagrees with its file's index has failed the copy, and only this thread marks
+    // records as dead.
+    let live_records = |files: &[Arc<DataFile>]| files.iter().map(|file| file.live_record_count()).sum::<usize>();
+    assert_eq!(live_records(&rewritten), live_records(files), "a rewrite keeps every live record");
+    store.replace_files(files, rewritten);
     Ok(())
 }

@@ -92,6 +92,10 @@ impl Cache {
         let skipped = usize::try_from(start.checked_sub(first)?).ok()?;
         let count = usize::try_from(end.saturating_sub(start)).unwrap_or(usize::MAX);
         let entries: Vec<Entry> = self.tail.iter().skip(skipped).take(count).cloned().collect();
+        debug_assert!(
+            entries.iter().zip(start..).all(|(entry, index)| entry.log_id.index == index),
+            "the tail has no gap"
+        );
         (!entries.is_empty()).then_some(entries)
     }
 }
@@ -311,6 +315,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             self.take_over_from_etcd().await?;
         }
         let bytes = encode(vote)?;
+        // openraft starts from the stored vote, and rejects every message with a lower one.
+        let stored_term = self.vote().map_or(0, |stored| stored.leader_id.term);
+        assert!(stored_term <= vote.leader_id.term, "votes never regress: {vote} follows term {stored_term}");
         // Update the cache before the vote is durable. openraft sends the vote as soon as this
         // returns, and a peer that queries it must not see an older vote.
         self.cache.lock().vote = Some(*vote);

@@ -470,6 +470,7 @@ impl MembershipChanges {
         changes: ChangeMembers<u64, MemberInfo>,
         base: LogId,
     ) -> Result<WriteOutcome, error::Error> {
+        debug_assert!(self.membership_lock.try_lock().is_err(), "changes are made one at a time");
         let precondition = Precondition::LastMembershipLogId { last_membership_log_id: Some(base) };
         match self.replica.raft.change_membership_if(changes.clone(), false, [precondition]).await {
             Ok(written) => Ok(WriteOutcome::Applied(written.log_id.index)),

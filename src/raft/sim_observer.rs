@@ -44,3 +44,6 @@ impl Node {
         Role { term: server.vote.leader_id().term(), is_leader, last_index: self.replica.log_store.last_index() }
     }
 }
+
+#[cfg(not(debug_assertions))]
+compile_error!("the simulation checks invariants with debug assertions; enable them for kelson in this profile");

@@ -239,6 +239,11 @@ impl Leases {
 
     /// Returns all leases in ID order, without their keys.
     pub fn meta(&self) -> Vec<LeaseMeta> {
+        debug_assert_eq!(
+            self.attached_key_count,
+            self.leases.values().map(|lease| lease.keys.len()).sum::<usize>(),
+            "every attached key is counted"
+        );
         let metas = self.leases.iter().map(|(&id, lease)| LeaseMeta {
             id,
             ttl: lease.ttl,

@@ -23,6 +23,10 @@ impl Retention {
             }
         }
         let target = self.purge_target(first, self.progress.snapshot_index);
+        debug_assert!(
+            target <= self.storage.snapshots.manifest().map_or(0, |manifest| manifest.applied_state.index()),
+            "the WAL is purged only up to a durable manifest"
+        );
         self.progress.requested_purge = (target >= first.max(1)).then_some(target);
         if self.progress.requested_purge.is_some()
             && let Err(error) = self.node.purge_log(target).await

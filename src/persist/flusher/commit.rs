@@ -73,6 +73,7 @@ impl PendingCommit {
         let meta = live.store.meta();
         let unflushed = live.store.unflushed();
         let is_compaction_done = live.store.is_compaction_done();
+        debug_assert_eq!(meta.revision, live.store.revision(), "only the applier changes the store");
         drop(apply_lock);
         if applied_state.log_id.is_some() {
             live.writes.catch_up(&live.store);

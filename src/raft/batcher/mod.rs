@@ -163,7 +163,7 @@ impl Batch {
             }
             from += size;
         }
-        debug_assert_eq!(from, self.payload.len(), "the sizes cover the payload");
+        assert_eq!(from, self.payload.len(), "the sizes cover the payload");
         self.payload.truncate(to);
         self.sizes.truncate(kept);
         self.replies.truncate(kept);
@@ -448,6 +448,7 @@ impl Batcher {
             }
             let (bytes, work) = (payload.len(), charge.work);
             let proposal = Proposal::finish(payload, sequence);
+            debug_assert!(self.pending.lock().range(sequence..).next().is_none(), "sequence numbers ascend");
             self.pending.lock().insert(sequence, PendingBatch { proposal: proposal.clone(), sizes, replies, charge });
             return Some((Slot { sequence, bytes, work, was_overtaken, started: Instant::now() }, proposal));
         }
@@ -480,7 +481,8 @@ impl Batcher {
     fn release_budget(&self, charge: &Charge) {
         self.waiting_bytes.fetch_sub(charge.bytes, Ordering::Relaxed);
         self.large_bytes.fetch_sub(charge.large_bytes, Ordering::Relaxed);
-        self.waiting_commands.fetch_sub(charge.commands, Ordering::Relaxed);
+        let waiting = self.waiting_commands.fetch_sub(charge.commands, Ordering::Relaxed);
+        debug_assert!(waiting >= charge.commands, "a batch is released once");
         self.waiting_work.fetch_sub(charge.work, Ordering::Relaxed);
         if charge.is_heavy {
             self.queues.lock().end_turn();

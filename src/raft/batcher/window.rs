@@ -77,6 +77,7 @@ impl Window {
 
     /// Records the start of a delivery.
     pub fn start(&mut self, slot: Slot) {
+        debug_assert!(!self.is_full(), "no batch starts in a full window");
         self.slots.push(slot);
     }
 

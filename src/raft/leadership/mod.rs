@@ -108,6 +108,7 @@ impl LeaderTracker {
             && self.replica.applier.applied_term() == term
             && self.replica.applier.applied_index() >= self.leader_start_index.load(Ordering::Acquire);
         let current = Leadership { leader, term, is_leading };
+        debug_assert!(before.term <= term, "the term never decreases");
         if let Some(lost) = before.leader.filter(|&lost| leader != Some(lost)) {
             self.count_leader_timeout(lost, is_raft_leader, server.membership_config.membership());
         }

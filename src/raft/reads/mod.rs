@@ -234,6 +234,7 @@ impl Reads {
     /// Returns the leader state, or `None` if this member is not the leader or has not committed an
     /// entry in its term.
     pub async fn leader_state(&self) -> Option<LeaderState> {
+        let applied_index = self.replica.applier.applied_index();
         let state = self.replica.raft.with_raft_state(|state| {
             let membership = state.membership_state.effective().clone();
             let is_leader = state.server_state == ServerState::Leader;
@@ -241,6 +242,7 @@ impl Reads {
         });
         let (term, committed, membership) = state.await.ok()??;
         let committed = committed.filter(|id| id.leader_id.term == term)?;
+        debug_assert!(applied_index <= committed.index, "a read index covers every acknowledged write");
         Some(LeaderState { term, committed: committed.index, membership })
     }
 

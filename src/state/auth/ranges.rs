@@ -34,6 +34,7 @@ impl RangeSet {
                 _ => merged.push((start, end)),
             }
         }
+        debug_assert!(merged.is_sorted_by(|(_, end), (start, _)| ends_before(end, start)), "neighbours have a gap");
         Self(merged)
     }
 

@@ -32,6 +32,7 @@ impl Run {
 impl BulkDeletes {
     /// Adds the deletion of `entry` at sub-revision `sub`, which must follow all others.
     pub(super) fn push(&mut self, entry: Entry<'_>, sub: u32) {
+        debug_assert!(self.runs.last().is_none_or(|last| last.end_sub() <= sub), "sub-revisions ascend");
         if !self.runs.last_mut().is_some_and(|last| last.end_sub() == sub && last.keys.try_push(entry)) {
             if self.runs.last().is_none_or(|last| last.keys.seek(&entry.key()).is_some()) {
                 self.sequence_starts.push(self.runs.len());

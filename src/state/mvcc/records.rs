@@ -67,6 +67,8 @@ impl Records {
 
     /// Adds the batch of the next revision.
     pub fn push(&mut self, batch: SharedBatch) {
+        debug_assert!(!batch.is_placeholder(), "a revision has a change");
+        debug_assert!(self.chunks.is_empty() || self.batch(batch.revision - 1).is_some(), "the batches have no gap");
         let is_full = |chunk: &Arc<Chunk>| {
             (batch.revision - chunk.first_revision) as usize == chunk.slots.len()
                 || self.pushed_bytes - chunk.start_bytes >= CHUNK_BYTES

@@ -243,7 +243,8 @@ impl<'a> WriteTxn<'a> {
         // Only this thread changes the table, so its read lock blocks no other.
         let leases = self.leases.map(RwLock::read).filter(|leases| leases.contains(id)).ok_or(Error::LeaseNotFound)?;
         for key in leases.keys(id) {
-            self.delete(KeyRange::One(key));
+            let deleted = self.delete(KeyRange::One(key));
+            debug_assert_eq!(deleted, 1, "an attached key is live");
         }
         self.moves.clear();
         self.has_leased_bulk = false;

@@ -120,6 +120,9 @@ impl Store {
         let _writer = self.writer.lock();
         let mut data = self.data.write();
         if data.generation == unflushed.generation {
+            assert_eq!(data.flushed.revision, unflushed.flushed.revision, "only one thread flushes a store");
+            assert!(starts_with(files, data.records.files()), "a flush keeps the existing files");
+            assert_ordered(files, unflushed.revision);
             // `unflushed` shares what this drops, so little is freed under the locks.
             let bytes = unflushed.records.pushed_bytes();
             let bulk_bytes = unflushed.records.pushed_bulk_bytes();
@@ -128,6 +131,10 @@ impl Store {
             data.flushed = Flushed { revision: unflushed.revision, bytes, bulk_bytes, dropped: Arc::default() };
             data.records.set_files(files);
             data.records.trim(bytes, heap_bytes.min(memory_budget::cache_bytes_max() as u64));
+            assert!(
+                data.revision == unflushed.revision || data.records.batch(unflushed.revision + 1).is_some(),
+                "unflushed batches stay on the heap"
+            );
             drop(data.index.trim_key_count_log());
         }
     }
@@ -138,8 +145,22 @@ impl Store {
         let mut data = self.data.write();
         let mut files = data.records.files().to_vec();
         if let Some(start) = files.iter().position(|file| Arc::ptr_eq(file, &old[0])) {
+            assert!(starts_with(&files[start..], old), "the replaced files are adjacent");
             files.splice(start..start + old.len(), new);
+            assert_ordered(&files, data.flushed.revision);
             data.records.set_files(&files);
         }
     }
+}
+
+fn starts_with(files: &[Arc<DataFile>], prefix: &[Arc<DataFile>]) -> bool {
+    files.iter().take(prefix.len()).map(Arc::as_ptr).eq(prefix.iter().map(Arc::as_ptr))
+}
+
+/// Keeps a list of files out of the manifest if the next start would reject it. [`Store::load`] has
+/// made the same checks on the files that came from the disk or a peer.
+fn assert_ordered(files: &[Arc<DataFile>], flushed_revision: i64) {
+    assert!(files.is_sorted_by(|a, b| a.last_revision() < b.first_revision()), "data files do not overlap");
+    let last_revision = files.last().map_or(0, |file| file.last_revision().main);
+    assert!(last_revision <= flushed_revision, "data files hold only flushed revisions");
 }

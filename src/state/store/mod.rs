@@ -424,6 +424,8 @@ impl StoreData {
     /// Publishes a command's outcome and returns the resulting revision.
     pub fn publish(&mut self, outcome: &WriteOutcome) -> i64 {
         if let Some(batch) = &outcome.batch {
+            assert!(!self.is_unloaded, "no command is applied while the keys are unloaded");
+            assert_eq!(batch.revision, self.revision + 1, "revisions are consecutive");
             self.revision = batch.revision;
             self.records.push(batch.clone());
             self.sizes.add(outcome.bytes);

@@ -49,6 +49,7 @@ impl BlockIndex {
 
     /// Adds the next record. Returns `None` if its revision is out of order or range.
     pub fn push_revision(&mut self, revision: Revision) -> Option<()> {
+        debug_assert!(self.run_ends.is_empty(), "a complete index takes no more records");
         let packed = self.pack(revision).filter(|packed| Some(packed) > self.revisions.last())?;
         self.revisions.push(packed);
         Some(())

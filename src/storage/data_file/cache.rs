@@ -54,6 +54,8 @@ impl<K: Copy + Eq + Hash, V: Clone> Cache<K, V> {
         self.slots.insert(key, Slot { value, weight, was_used: false });
         self.clock.push_back(key);
         self.weight += weight;
+        debug_assert!(self.weight <= self.capacity, "the cache stays within its capacity");
+        debug_assert_eq!(self.clock.len(), self.slots.len(), "the clock holds the keys of the slots");
     }
 
     /// Evicts one value, if there is any.

@@ -38,7 +38,8 @@ impl Garbage {
     }
 
     fn mark(&mut self, index: &BlockIndex, ordinal: usize) {
-        debug_assert!(!is_dead(&self.bitmap, ordinal), "a version is dropped once");
+        // A record that counted twice would get a file deleted with a live record in it.
+        assert!(!is_dead(&self.bitmap, ordinal), "a version is dropped once");
         self.bitmap.resize(self.bitmap.len().max(ordinal / 8 + 1), 0);
         self.bitmap[ordinal / 8] |= 1 << (ordinal % 8);
         let block = index.block_of(ordinal);
@@ -100,6 +101,11 @@ impl DataFile {
         }
         let overhead = self.bytes() - self.index.bytes_before(self.index.record_blocks);
         (garbage.bytes + overhead / records as u64 * garbage.records as u64).min(self.bytes() - 1)
+    }
+
+    /// Returns the number of records that are not dead.
+    pub fn live_record_count(&self) -> usize {
+        self.index.record_count() - self.garbage.lock().records
     }
 
     /// Estimates the size of the file after a rewrite.

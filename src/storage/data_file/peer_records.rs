@@ -139,6 +139,7 @@ impl RecordRun {
 
 /// Returns the range that covers `wanted`, which must ascend and not be empty.
 pub fn range_of(wanted: &[Revision]) -> Range<Revision> {
+    debug_assert!(wanted.is_sorted(), "the wanted revisions ascend");
     wanted[0]..wanted[wanted.len() - 1].successor()
 }
 

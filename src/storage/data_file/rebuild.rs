@@ -117,6 +117,7 @@ struct Builder<'a> {
 
 impl Builder<'_> {
     fn add(&mut self, found: Salvaged) -> io::Result<()> {
+        debug_assert!(self.lost.is_empty() || self.unknown.is_none(), "one kind of loss is pending at a time");
         match found {
             // The replacement of the previous file has taken over a main revision that both shared.
             Salvaged::Record(version, _) | Salvaged::Entry(version, _) if version.revision() < self.remaining.start => {

@@ -60,6 +60,8 @@ impl AlignedBuffer {
 
     /// Writes all full pages and keeps the remainder. Returns the number of bytes written.
     fn write_pages(&mut self, direct: &dyn File, file: &dyn File, offset: u64) -> io::Result<u64> {
+        debug_assert!(offset.is_multiple_of(PAGE_BYTES as u64), "direct writes start on a page boundary");
+        debug_assert!(self.bytes().len() <= BUFFER_BYTES.get(), "the buffer never grows");
         let aligned_len = self.bytes().len() / PAGE_BYTES * PAGE_BYTES;
         match direct.write_at(offset, &self.bytes()[..aligned_len]) {
             // The device needs a larger alignment, or the file system has no direct writes.

@@ -308,6 +308,7 @@ impl<'a> Record<'a> {
     /// Appends the record's bytes to `out`, whose length must be a multiple of [`RECORD_ALIGN`].
     pub fn encode(&self, epoch: u64, durable: Position, out: &mut Vec<u8>) {
         let start = out.len();
+        debug_assert!(start.is_multiple_of(RECORD_ALIGN), "records are aligned");
         let length = u32::try_from(self.payload.len()).expect("the WAL rejects payloads of 4 GiB or more");
         let mut header = [0; RECORD_HEADER_BYTES];
         header[4..8].copy_from_slice(&length.to_le_bytes());

@@ -118,6 +118,10 @@ impl EntryIndex {
     /// Appends an entry without caching it. This clears the cache, which must be a suffix of the
     /// log, so all earlier entries must have been written.
     pub fn append_on_disk(&mut self, index: u64, term: u64, position: Position, payload_bytes: u32) {
+        debug_assert!(
+            self.offsets.last().is_none_or(|last| last.position != UNWRITTEN),
+            "unwritten entries stay cached"
+        );
         self.cache.clear();
         self.cache_bytes = 0;
         self.offsets.push(EntryLocation { index, term, position, payload_bytes, generation: self.generation });
@@ -190,6 +194,7 @@ impl EntryIndex {
             if bytes > bytes_max && index > start {
                 break;
             }
+            debug_assert!(index >= first_cached || location.position != UNWRITTEN, "unwritten entries stay cached");
             match index.checked_sub(first_cached) {
                 Some(offset) => entries.push(self.cache[offset as usize].clone()),
                 None => locations.push(location),

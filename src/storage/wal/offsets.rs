@@ -84,6 +84,7 @@ impl OffsetTable {
 
     /// Returns the location of entry `index`, which must be in the table.
     pub fn get(&self, index: u64) -> EntryLocation {
+        debug_assert!((self.first..self.next()).contains(&index), "entry {index} is in the table");
         let Slot { term, position, payload_bytes, generation, .. } = *self.slot((index - self.first) as usize);
         EntryLocation { index, term, position, payload_bytes, generation }
     }

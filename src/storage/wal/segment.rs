@@ -36,6 +36,8 @@ const FILL_BYTES: usize = 1 << 20;
 /// The low 32 bits are random. A recycled file is full of client data, so a client that could
 /// predict the epoch could plant valid records in it.
 pub(super) fn epoch_after(last: u64) -> u64 {
+    // Recovery rejects an epoch of 2^63 or more.
+    assert!(last >> 32 < u64::from(u32::MAX), "no epoch follows {last}");
     let random = RandomState::new().build_hasher().finish() as u32;
     ((last >> 32) + 1) << 32 | u64::from(random)
 }
@@ -269,6 +271,10 @@ impl SegmentBuilder<'_> {
 
     /// Turns a spare file into this segment. Its size must match the header.
     pub fn recycle(&self, spare: &Path) -> io::Result<Segment> {
+        debug_assert!(
+            spare.extension().is_some_and(|extension| extension == SPARE),
+            "a live segment is never recycled"
+        );
         let file = self.disk.open(spare, OpenMode::Write)?;
         file.write_at(0, &self.header.encode())?;
         self.publish(spare, file)

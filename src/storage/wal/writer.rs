@@ -277,6 +277,8 @@ impl Writer {
         match request {
             Request::Append(entries, generation) => {
                 for entry in entries {
+                    // The entry index has accepted the same requests in the same order.
+                    assert_eq!(entry.index, self.stream.next_index, "the written entries are contiguous");
                     let encrypted = self.key.as_deref().map(|key| segment::encrypt(key, entry));
                     let payload = encrypted.as_deref().unwrap_or(&entry.payload);
                     let record =
@@ -375,6 +377,7 @@ impl Writer {
     }
 
     fn encode(&mut self, record: &Record<'_>) {
+        assert!(self.durable <= self.end(), "no record precedes its own durable position");
         record.encode(self.segment.header.epoch, self.durable, &mut self.buffer);
         let next = self.segment.header.next_offset(self.end().offset() as usize);
         self.buffer.resize(next - self.written as usize, 0);
@@ -451,6 +454,10 @@ impl Writer {
         if full == 0 {
             return Ok(());
         }
+        // The repair pads the last page, and a segment of format 1 is never appended to.
+        assert!((self.written as usize).is_multiple_of(PAGE_BYTES), "a page of records is written once");
+        let last_page = u64::from(self.written) + (full - PAGE_BYTES) as u64;
+        assert!(last_page < self.segment.header.records_end(), "a page of records starts before the tail pages");
         let buffer = std::mem::take(&mut self.buffer);
         self.write_pages(self.written.into(), &buffer[..full])?;
         self.written += full as u32;
@@ -463,6 +470,7 @@ impl Writer {
     /// Writes the remaining partial page and the durable position to a tail page.
     fn write_tail_page(&mut self) -> io::Result<()> {
         let header = self.segment.header;
+        debug_assert!((self.recorded_durable..=self.end()).contains(&self.durable), "the durable position is in range");
         let page = header.encode_tail_page(self.written as usize, &self.buffer, self.durable);
         self.write_pages(header.records_end() + (self.next_tail_page * PAGE_BYTES) as u64, &page)?;
         self.is_tail_page_dirty = true;
@@ -527,6 +535,7 @@ impl Writer {
         let clock = &self.options.clock;
         let started = self.options.observe_fsync.as_ref().map(|observe| (observe, clock.now()));
         self.sleep_for_sync_delay();
+        assert!(self.buffer.len() < PAGE_BYTES, "full pages are written before a sync");
         self.segment.file.sync_data()?;
         if let Some((observe, started)) = started {
             observe(clock.now().saturating_sub(started));
@@ -542,6 +551,7 @@ impl Writer {
 
     /// Updates the watermark file. All encoded records must be durable.
     fn advance_watermark(&mut self) {
+        assert!(self.content_end <= self.durable, "the watermark covers only durable records");
         if let Some(file) = &mut self.watermark {
             let (epoch, next_index) = (self.segment.header.epoch, self.stream.next_index);
             let result = file.advance(Watermark { end: self.content_end, epoch, next_index });
@@ -569,6 +579,7 @@ impl Writer {
             return;
         }
         let mut state = self.shared.state.lock();
+        debug_assert!(self.starts[keep].1 <= state.index.first(), "a retired segment holds no live entry");
         let retired = self.starts.drain(..keep).filter_map(|(number, _)| state.segments.remove(&number));
         let paths = retired.map(|segment| segment.path.clone()).collect();
         drop(state);
@@ -576,6 +587,10 @@ impl Writer {
     }
 
     fn complete(&mut self) {
+        assert!(
+            self.content_end <= self.durable || self.options.unsafe_no_fsync,
+            "a request completes only when it is durable"
+        );
         self.shared.lacks_space.store(false, Ordering::Relaxed);
         for queued in self.batch.drain(..) {
             (queued.done)(Ok(()));

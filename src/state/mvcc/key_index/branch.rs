@@ -62,6 +62,7 @@ impl Branch {
             self.children.reserve_exact(GROWTH_STEP);
         }
         self.children.insert(pos + 1, split.right);
+        debug_assert_eq!(self.separators.len() + 1, self.children.len(), "separators stand between the children");
         if self.children.len() <= BRANCH_MAX.get() {
             return None;
         }

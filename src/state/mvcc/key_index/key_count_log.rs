@@ -53,6 +53,7 @@ impl KeyCountLog {
     /// Logs that `key` was created or deleted at revision `main`, which must not precede any logged
     /// revision.
     pub fn push(&mut self, key: &[u8], main: i64, created: bool) {
+        debug_assert!(self.open.main <= main, "the log is in revision order");
         if self.open.len == RUN_MAX.get() {
             let mut full = std::mem::take(&mut self.open);
             if let Some(full) = Arc::get_mut(&mut full) {
@@ -92,6 +93,7 @@ impl KeyCountLog {
     /// Returns creations minus deletions after `at_rev`, among the keys that satisfy `is_selected`.
     /// The log must [cover](Self::covers) `at_rev`.
     pub fn net_created_since(&self, at_rev: i64, is_selected: impl Fn(&[u8]) -> bool) -> i64 {
+        debug_assert!(self.covers(at_rev), "the log covers revision {at_rev}");
         let newer = self.full.iter().take_while(|run| run.main > at_rev);
         let mut net_created = 0;
         for run in std::iter::once(&self.open).chain(newer) {

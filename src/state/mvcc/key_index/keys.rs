@@ -15,6 +15,7 @@ pub struct Keys {
 impl Keys {
     /// Stores `keys`, which must be sorted.
     pub fn new(keys: &[Vec<u8>]) -> Self {
+        debug_assert!(keys.is_sorted_by(|a, b| a < b), "the keys of a leaf ascend");
         let (Some(first), Some(last)) = (keys.first(), keys.last()) else { return Self::default() };
         let shared = common_prefix_len(first, last);
         Self {
@@ -62,6 +63,7 @@ impl Keys {
 
     /// Inserts `key` at its insertion point `pos`.
     pub fn insert(&mut self, pos: usize, key: &[u8]) {
+        debug_assert_eq!(self.find(key), Err(pos), "a key is inserted in order");
         if let Some(suffix) = key.strip_prefix(&*self.prefix).filter(|_| self.len() > 0) {
             reserve_one(&mut self.heads);
             self.heads.insert(pos, head(suffix, 0));

@@ -62,6 +62,7 @@ impl Leaf {
     /// Creates a leaf with copies of sorted entries.
     pub fn new<'a>(entries: impl Iterator<Item = Entry<'a>>) -> Self {
         let entries: Vec<_> = entries.collect();
+        assert!(entries.len() <= u64::BITS as usize, "a leaf has one bit for each entry");
         let keys: Vec<_> = entries.iter().map(|entry| entry.key()).collect();
         let newest = Slices::new(entries.iter().map(|entry| entry.leaf.versions.newest.get(entry.pos)));
         let mut versions = StoredVersions { newest, older: SparseArray::default() };
@@ -70,6 +71,7 @@ impl Leaf {
         for (pos, entry) in entries.iter().enumerate() {
             live |= u64::from(entry.is_live()) << pos;
             if let Some(older) = entry.older() {
+                debug_assert!(!older.is_empty(), "no list of older versions is empty");
                 *versions.older.get_or_default(pos) = older.clone();
             }
             if let Some(revision) = entry.deleted_at() {
@@ -174,6 +176,8 @@ impl Leaf {
 
     /// Deletes the live entry `pos` at `revision`. Returns the change in statistics.
     pub fn delete(&mut self, pos: usize, revision: Revision) -> StatsDelta {
+        debug_assert!(self.get(pos).is_live(), "a tombstone follows a put");
+        debug_assert!(self.get(pos).newest_revision() < revision, "the versions of a key ascend");
         let before = EntryStats::of(self.get(pos));
         self.tombstones.insert(pos, revision);
         self.live &= !(1 << pos);

@@ -132,6 +132,7 @@ impl<T: Clone> List<T> {
             let chunk = Arc::make_mut(head);
             removed.rest.head = chunk.older.take();
             removed.items = chunk.items.drain(..end).collect();
+            debug_assert!(!chunk.items.is_empty(), "no chunk is empty");
             chunk.items.shrink_to_fit();
         }
         removed

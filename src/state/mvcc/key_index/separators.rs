@@ -17,6 +17,7 @@ pub struct Separators {
 impl Separators {
     /// Creates separators from sorted keys.
     pub fn new<'a>(keys: impl Iterator<Item = &'a [u8]> + Clone) -> Self {
+        debug_assert!(keys.clone().is_sorted_by(|a, b| a < b), "separators ascend");
         let first = keys.clone().next().unwrap_or_default();
         let last = keys.clone().last().unwrap_or_default();
         let prefix_len = common_prefix_len(first, last);
@@ -79,5 +80,6 @@ impl Separators {
 
 /// Returns the shortest prefix `s` of `right` with `left < s <= right`.
 pub fn shortest_separator<'a>(left: &[u8], right: &'a [u8]) -> &'a [u8] {
+    debug_assert!(left < right, "the halves of a split are in order");
     &right[..(common_prefix_len(left, right) + 1).min(right.len())]
 }

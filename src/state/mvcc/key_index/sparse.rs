@@ -46,6 +46,7 @@ impl<T: Default> SparseArray<T> {
             items.insert(rank, T::default());
             self.items = items.into_boxed_slice();
         }
+        debug_assert_eq!(self.bits.count_ones() as usize, self.items.len(), "one item per bit");
         &mut self.items[rank]
     }
 
@@ -86,6 +87,7 @@ pub fn is_bit_set(bits: u64, pos: usize) -> bool {
 
 /// Inserts a zero bit at `pos`, shifting the higher bits up.
 pub fn with_gap(bits: u64, pos: usize) -> u64 {
+    debug_assert!(!is_bit_set(bits, 63), "the last position is vacant");
     let below = mask(0..pos);
     bits & below | (bits & !below) << 1
 }

@@ -63,6 +63,7 @@ impl Tombstones {
     /// Shifts the entries from `pos` on up by one position.
     pub fn insert_gap(&mut self, pos: usize) {
         for run in &mut self.0 {
+            debug_assert_ne!(run.positions, 0, "no run is empty");
             run.positions = with_gap(run.positions, pos);
         }
     }

@@ -41,6 +41,7 @@ pub struct Garbage {
 impl OlderVersions {
     /// Returns true if there are no versions.
     pub fn is_empty(&self) -> bool {
+        debug_assert!(self.newest.is_some() || self.full.is_empty(), "the newest run is removed last");
         self.newest.is_none()
     }
 
@@ -52,6 +53,7 @@ impl OlderVersions {
 
     /// Adds an encoded version that is newer than all others.
     pub fn push(&mut self, encoded: &[u8]) {
+        debug_assert!(!encoded.is_empty(), "a run is never empty");
         if let Some(run) = self.newest.take_if(|run| run.slice.len() >= RUN_BYTES.get()) {
             self.full.push(FullRun::new(run));
         }
