@@ -239,6 +239,26 @@ pub fn supervise_task<T>(mut task: BoxFuture<'static, T>) -> impl Future<Output 
     poll_fn(move |context| supervise(|| task.as_mut().poll(context)))
 }
 
+/// Like [`supervise`], but a panic also ends a [claimed](claim_process) process. For work that the
+/// member cannot do without, or that would leave a state half changed. Call it while that state is
+/// locked, so that the next holder of the lock finds the failure.
+#[inline]
+pub fn critical<T>(work: impl FnOnce() -> T) -> T {
+    catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
+        let reason = describe(&*panic);
+        if is_process_claimed() {
+            fatal(&reason);
+        }
+        MemberScope::current().fail(reason);
+        resume_unwind(panic)
+    })
+}
+
+/// Like [`critical`], for a task on one of the member's runtimes.
+pub fn critical_task<T>(mut task: BoxFuture<'static, T>) -> impl Future<Output = T> {
+    poll_fn(move |context| critical(|| task.as_mut().poll(context)))
+}
+
 fn describe(panic: &(dyn Any + Send)) -> String {
     let message = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
     format!("thread {} panicked: {}", thread::current().name().unwrap_or("?"), message.unwrap_or("no message"))

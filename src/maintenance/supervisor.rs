@@ -32,7 +32,7 @@ pub struct SupervisedTasks(JoinSet<Infallible>);
 impl SupervisedTasks {
     /// Spawns `task` on one of the member's runtimes.
     pub fn spawn_on(&mut self, task: impl Future<Output = Infallible> + Send + 'static, runtime: &Handle) {
-        self.0.spawn_on(member_scope::supervise_task(Box::pin(task)), runtime);
+        self.0.spawn_on(member_scope::critical_task(Box::pin(task)), runtime);
     }
 
     /// Aborts all tasks.

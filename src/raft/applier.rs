@@ -172,7 +172,7 @@ impl Applier {
             loaded.store.revision(),
             loaded.store.compact_revision(),
         )?;
-        Ok(self.replace_locked(&mut applied_state, loaded))
+        Ok(member_scope::critical(|| self.replace_locked(&mut applied_state, loaded)))
     }
 
     /// Like [`Applier::replace`], but frees the old keys before it loads those of `manifest`. The
@@ -184,7 +184,7 @@ impl Applier {
         self.check_newer(&applied_state, &manifest.applied_state, revision.max(1), compact_revision)?;
         let _unloaded = self.state.store.unload();
         blocking::trim_allocator();
-        Ok(self.replace_locked(&mut applied_state, manifest.load()?))
+        member_scope::critical(|| Ok(self.replace_locked(&mut applied_state, manifest.load()?)))
     }
 
     /// A peer's snapshot is not trusted to be newer than the local state.
@@ -235,9 +235,18 @@ impl Applier {
 
     /// Applies an entry, given its decoded commands. May take a long time.
     pub(super) fn apply(&self, entry: Entry, commands: &[Command]) -> io::Result<()> {
+        let mut applied_state = self.state.applied_state.lock();
+        // Record a panic under the lock, so that half an entry is never persisted.
+        member_scope::critical(|| self.apply_locked(&mut applied_state, entry, commands))
+    }
+
+    fn apply_locked(&self, applied_state: &mut AppliedState, entry: Entry, commands: &[Command]) -> io::Result<()> {
         #[cfg(feature = "simulation")]
         let observed = crate::persist::wal_entry::to_wal_entry(entry.clone())?;
-        let mut applied_state = self.state.applied_state.lock();
+        debug_assert!(
+            applied_state.log_id.is_none_or(|last| last.index < entry.log_id.index),
+            "entries are applied in log order"
+        );
         let members = matches!(entry.payload, EntryPayload::Membership(_)).then(|| members(&applied_state.membership));
         let is_new = applied_state.advance(&entry);
         if let Some(before) = members {
@@ -246,13 +255,12 @@ impl Applier {
         match &entry.payload {
             EntryPayload::Blank => {}
             EntryPayload::Normal(proposal) if is_new => {
-                // Record a panic under the lock, so that half an entry is never persisted.
-                member_scope::supervise(|| self.apply_proposal(entry.log_id.index, proposal, commands));
+                self.apply_proposal(entry.log_id.index, proposal, commands);
             }
             EntryPayload::Normal(_) => {
                 tracing::debug!(index = entry.log_id.index, "skipping a duplicate batch");
             }
-            EntryPayload::Membership(_) => self.publish_membership(&applied_state),
+            EntryPayload::Membership(_) => self.publish_membership(applied_state),
         }
         self.publish_applied(applied_state.log_id);
         #[cfg(feature = "simulation")]
@@ -312,6 +320,10 @@ impl Applier {
         }
         meter.finish(index, commands.len());
         if let Some(replies) = self.batchers.iter().find_map(|batcher| batcher.take(origin, sequence)) {
+            debug_assert!(
+                batches.iter().all(|batch| batch.revision <= self.hub.published()),
+                "events precede responses"
+            );
             send_results(replies, results);
         }
     }

@@ -432,9 +432,9 @@ impl Node {
     }
 
     /// Runs `task` on the current runtime. [`Node::shutdown`] aborts it after Raft has stopped and
-    /// before the flusher closes.
+    /// before the flusher closes. A panic in it stops the member.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.lock().push(task::spawn(member_scope::supervise_task(Box::pin(task))));
+        self.tasks.lock().push(task::spawn(member_scope::critical_task(Box::pin(task))));
     }
 
     /// Measures the round-trip time to each peer. Probes also keep followers connected to each

@@ -221,7 +221,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
             let work = commands
                 .iter()
-                .map(|command| self.applier.state.store.estimate_cost(command))
+                .map(|command| member_scope::critical(|| self.applier.state.store.estimate_cost(command)))
                 .fold(0, u64::saturating_add);
             let is_cheap = work <= INLINE_WORK_MAX && !self.applier.is_widely_watched(&commands);
             if is_cheap {

@@ -12,6 +12,7 @@ use openraft::vote::RaftLeaderId as _;
 use super::leadership::ReportedLeader;
 use super::transport::REMOVED;
 use super::{Node, POLL_INTERVAL};
+use crate::base::member_scope::MemberScope;
 use crate::persist::raft_types::Membership;
 
 /// Maximum polling interval. Bounds the time to detect a disk failure, whatever the heartbeat
@@ -130,7 +131,12 @@ impl Node {
         if !self.replica.applier.is_closed()
             && let Err(reason) = self.replica.raft.with_raft_state(|_| ()).await
         {
-            self.exit.fail_with(format!("raft has stopped: {reason}"));
+            let message = format!("raft has stopped: {reason}");
+            // openraft catches its own panics, so the scope has not seen this one.
+            if matches!(reason, openraft::errors::Fatal::Panicked) {
+                MemberScope::current().fail(message.clone());
+            }
+            self.exit.fail_with(message);
         }
     }
 

@@ -13,8 +13,8 @@ use super::mvcc::response::{Deferred, Reads, ResponseMode};
 use super::mvcc::txn;
 use super::mvcc::write_txn::{WriteOutcome, WriteTxn};
 use super::store::{Store, StoreData};
-use crate::base::memory_budget;
 use crate::base::tunable::Tunable;
+use crate::base::{member_scope, memory_budget};
 use crate::proto::{RecordRef, etcdserverpb as pb};
 
 /// A command that costs more than this modifies a copy of the index and swaps it in, so that it
@@ -178,9 +178,10 @@ impl Store {
             let StoreData { index, records, revision, compact_revision, .. } = &mut *data;
             let mut write_txn = WriteTxn::new(index, records, *revision, *compact_revision, Some(&self.leases))
                 .with_listed_deletes(listed_bytes);
-            let response = run(&mut write_txn);
+            // Readers must not see the part of a command that precedes a panic.
+            let response = member_scope::critical(|| run(&mut write_txn));
             let outcome = write_txn.finish();
-            let revision = data.publish(&outcome);
+            let revision = member_scope::critical(|| data.publish(&outcome));
             (response, outcome, revision)
         } else {
             // The caller holds the writer lock, so the index cannot change while the copy is
@@ -200,7 +201,7 @@ impl Store {
             let outcome = write_txn.finish();
             let mut data = self.data.write();
             std::mem::swap(&mut data.index, &mut index);
-            let revision = data.publish(&outcome);
+            let revision = member_scope::critical(|| data.publish(&outcome));
             drop(data);
             // Free the old index outside the lock.
             drop(index);

@@ -67,7 +67,6 @@ impl Worker {
                     self.report(Operation::Flush, &result);
                     respond(commits, &result);
                 }
-                shared.compacted.send_replace(EXITED);
                 return;
             }
             if !defragmentations.is_empty() {
@@ -178,6 +177,15 @@ impl Worker {
         self.pending.commit(&self.context)?;
         self.context.dir().remove_unused();
         Ok(())
+    }
+}
+
+impl Drop for Worker {
+    /// Releases all present and future callers, even if the thread has panicked.
+    fn drop(&mut self) {
+        let shared = &self.context.shared;
+        *shared.requests.lock() = Requests { close: Some(false), ..Requests::default() };
+        shared.compacted.send_replace(EXITED);
     }
 }
 

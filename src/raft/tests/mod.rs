@@ -4,6 +4,7 @@ mod files;
 mod forward;
 mod install;
 mod lagging_follower;
+mod panics;
 mod pipelining;
 mod read_index;
 mod retention;

@@ -7,6 +7,7 @@
 //! files are rewritten first.
 
 use super::Store;
+use crate::base::member_scope;
 use crate::state::mvcc::compaction_cursor::CompactionPass;
 use crate::state::mvcc::key_index::Garbage;
 
@@ -55,7 +56,9 @@ impl Store {
         let is_held = cursor.current.is_none() && target > cursor.completed_revision;
         if let Some(current) = &mut cursor.current {
             let at_rev = current.revision;
-            current.next_key = data.index.compact(current.next_key.as_deref(), at_rev, keys_max, &mut garbage);
+            current.next_key = member_scope::critical(|| {
+                data.index.compact(current.next_key.as_deref(), at_rev, keys_max, &mut garbage)
+            });
             if current.next_key.is_none() {
                 cursor.completed_revision = at_rev;
                 cursor.current = None;
@@ -70,6 +73,7 @@ impl Store {
         drop(pruned_log);
         let (mut bytes, mut dropped) = (0, 0);
         for version in garbage.versions() {
+            assert!(version.main <= compacted, "compaction at {compacted} keeps revision {}", version.main);
             (bytes, dropped) = (bytes + u64::from(version.size), dropped + 1);
             if version.main <= flushed.revision {
                 records.file_of(&version).mark_dead(version.revision());

@@ -128,10 +128,13 @@ impl Preallocator {
         let ready = {
             let mut state = self.pool.state.lock();
             state.writer_waiting = true;
-            while state.preparing {
+            while state.preparing && !state.closing {
                 self.pool.changed.wait(&mut state);
             }
             state.writer_waiting = false;
+            if state.closing {
+                return Err(io::Error::other("the WAL preallocation thread panicked"));
+            }
             state.ready.take()
         };
         match ready {
@@ -176,8 +179,19 @@ impl Drop for Preallocator {
     }
 }
 
+/// Closes the pool when its thread exits, so that the writer does not wait for one that has panicked.
+struct ThreadExit<'a>(&'a SegmentPool);
+
+impl Drop for ThreadExit<'_> {
+    fn drop(&mut self) {
+        self.0.state.lock().closing = true;
+        self.0.changed.notify_all();
+    }
+}
+
 impl SegmentPool {
     fn run(&self) {
+        let _exit = ThreadExit(self);
         loop {
             let job = {
                 let mut state = self.state.lock();
@@ -318,5 +332,28 @@ impl SegmentPool {
         self.disk.sync_dir(&self.dir)?;
         self.state.lock().spares.push(spare);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::fs::SimDisk;
+
+    #[test]
+    fn writer_does_not_wait_for_a_thread_that_has_panicked() {
+        let inventory = SegmentInventory {
+            dir: PathBuf::from("/"),
+            segment_bytes: SMALL_SEGMENT_BYTES,
+            spares_max: 0,
+            spares: Vec::new(),
+            // Recovery rejects this epoch, because it has no successor.
+            last_epoch: u64::MAX,
+            ready: None,
+            cipher: None,
+        };
+        let preallocator = Preallocator::start(Arc::new(SimDisk::new()), inventory, true).unwrap();
+        preallocator.request(2, false);
+        assert!(preallocator.take(2, 0, None).is_err_and(|error| error.to_string().contains("panicked")));
     }
 }
