@@ -1,6 +1,7 @@
 //! Resource usage and limits of this process. Called by the metrics and at startup.
 
 use std::io;
+use std::path::Path;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -34,6 +35,11 @@ pub fn raise_descriptor_limit(wanted: u64) -> io::Result<()> {
 pub fn at_exit(handler: extern "C" fn()) -> io::Result<()> {
     // SAFETY: the handler is a safe function, which lives as long as the process.
     if unsafe { libc::atexit(handler) } == 0 { Ok(()) } else { Err(io::ErrorKind::OutOfMemory.into()) }
+}
+
+/// Returns a path that leads to the running binary even after its file has been deleted.
+pub fn running_binary_link() -> Option<&'static Path> {
+    is_linux().then(|| Path::new("/proc/self/exe"))
 }
 
 /// Returns the number of open file descriptors.

@@ -9,7 +9,7 @@ use std::process::{Command, ExitCode};
 
 use kelson::Config;
 use kelson::config::{self, Parsed};
-use kelson::internal::base::log_backlog;
+use kelson::internal::base::{log_backlog, os};
 use kelson::internal::raft::transport::REMOVED;
 
 use crate::console::{print, print_error};
@@ -115,8 +115,7 @@ fn restart_process() -> io::Error {
     let error = exec(replaced.map_or(&binary, Path::new));
     // An upgrade may also have left nothing at that path. This link comes second, because it changes
     // the name of the process.
-    let running = Path::new("/proc/self/exe");
-    if running.exists() { exec(running) } else { error }
+    os::process::running_binary_link().map_or(error, exec)
 }
 
 /// Logs that this member was removed from the cluster. As in etcd, the process then exits
