@@ -118,7 +118,8 @@ impl Worker {
             let result = self.pending.write_if_due(&self.context, has_more);
             self.write_at = now;
             if result.is_err() {
-                self.write_at += RETRY_INTERVAL;
+                // From its end, or a long attempt would starve the compaction that makes it fit.
+                self.write_at = live.clock.now() + RETRY_INTERVAL;
                 self.pending.is_due = true;
                 waiters.append(&mut self.defragmentations);
             }
