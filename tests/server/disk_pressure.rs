@@ -90,7 +90,9 @@ async fn backup_to_an_object_store_needs_no_local_copy() {
     member.environment = s3(&store.url, &[("TMPDIR", member.data.parent().unwrap().to_str().unwrap())]);
     member.start("", "new");
     member.ready().await;
-    write(&member, 0..KEYS).await;
+    // This leaves space for 6 MiB of values and the reserve, but not for a second copy.
+    fs::write(mounted_data(&member).with_file_name("filler"), vec![1; 42 << 20]).unwrap();
+    write(&member, 0..48).await;
     let revision = format!("-r{}-", compact(&member).await);
     let first_base = || store.paths().into_iter().find(|path| path.contains("/base-"));
     // The older ones expire only after the member has read a complete one again.
