@@ -71,8 +71,6 @@ mutants! {
     RemovedReturns = "removed-returns",
     /// A watcher receives the last event of its first history slice twice.
     DuplicateEvent = "duplicate-event",
-    /// A killed leader resumes leadership in its old term.
-    LeaderRestored = "leader-restored",
     /// A batch that was sent twice is applied twice.
     BatchTwice = "batch-twice",
     /// Revoking a lease leaves one of its keys undeleted.
@@ -157,8 +155,6 @@ mutants! {
     UnfinishedIsBad = "unfinished-is-bad",
     /// Entries for a lagging follower are read from disk on the thread that handles heartbeats.
     CatchUpInPlace = "catch-up-in-place",
-    /// Raft also purges the log by its own policy.
-    PurgedTwice = "purged-twice",
     /// The values of unrecognized environment variables are logged.
     ValuesLogged = "values-logged",
     /// A member that waits for its peers does not name them.

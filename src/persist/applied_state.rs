@@ -9,6 +9,7 @@ use std::io;
 use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 
+use super::raft_format::{LogIdForm, Stored, StoredMembershipForm};
 use super::raft_types::{Entry, LogId, StoredMembership};
 use crate::persist::wal_entry::from_wal_entry;
 use crate::state::{Command, Store};
@@ -48,8 +49,8 @@ const SESSIONS_MAX: usize = 256;
 /// The JSON form of [`AppliedState`].
 #[derive(Serialize, Deserialize)]
 struct StoredAppliedState {
-    log_id: Option<LogId>,
-    membership: StoredMembership,
+    log_id: Option<LogIdForm>,
+    membership: StoredMembershipForm,
     #[serde(default)]
     removed: BTreeSet<u64>,
     #[serde(default)]
@@ -65,8 +66,8 @@ impl AppliedState {
     /// Encodes the state for the manifest and for snapshot files.
     pub fn encode(&self) -> Vec<u8> {
         let stored = StoredAppliedState {
-            log_id: self.log_id,
-            membership: self.membership.clone(),
+            log_id: self.log_id.to_form(),
+            membership: self.membership.to_form(),
             removed: self.removed.clone(),
             batches: self.batches.clone(),
         };
@@ -79,7 +80,9 @@ impl AppliedState {
     /// Fails if the JSON is malformed or the log ID is out of range.
     pub fn decode(bytes: &[u8]) -> io::Result<Self> {
         let StoredAppliedState { log_id, membership, removed, batches } = serde_json::from_slice(bytes)?;
-        if log_id.is_some_and(|id: LogId| id.index > INDEX_MAX || id.leader_id.term > INDEX_MAX) {
+        let log_id = Option::<LogId>::from_form(log_id)?;
+        let membership = StoredMembership::from_form(membership)?;
+        if log_id.is_some_and(|id| id.index > INDEX_MAX || id.leader_id.term > INDEX_MAX) {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!("the applied log ID {log_id:?} is out of range"),

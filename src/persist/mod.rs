@@ -13,6 +13,7 @@ pub mod index;
 mod live_state;
 pub mod manifest;
 pub mod prefix_writes;
+pub(crate) mod raft_format;
 pub mod raft_types;
 pub mod snapshot;
 mod storage;

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 ///
 /// Each process picks a random `session` at startup, which distinguishes its proposals from those
 /// made before a restart. `sequence` numbers the batches of a session.
+// The serde traits are required if another crate in the build enables openraft's `serde` feature.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal(Bytes);
 
@@ -41,6 +42,10 @@ impl Proposal {
     pub fn from_bytes(payload: Bytes) -> Option<Self> {
         (payload.len() >= PROPOSAL_HEADER_BYTES).then_some(Self(payload))
     }
+
+    /// Stands for a proposal that is still in the log. It has no [parts](Proposal::parts), and only
+    /// passes from the log store to the state machine.
+    pub(crate) const UNLOADED: Self = Self(Bytes::new());
 
     /// Returns the encoded payload, including the header.
     pub fn bytes(&self) -> &Bytes {
@@ -96,7 +101,7 @@ pub type LogId = openraft::alias::LogIdOf<TypeConfig>;
 /// A log entry.
 pub type Entry = openraft::alias::EntryOf<TypeConfig>;
 /// The payload of a log entry.
-pub type Payload = openraft::EntryPayload<Proposal, u64, MemberInfo>;
+pub type Payload = openraft::EntryPayload<Proposal, Membership>;
 /// A vote.
 pub type Vote = openraft::alias::VoteOf<TypeConfig>;
 /// The membership together with the log id that set it.

@@ -9,6 +9,7 @@ use std::io;
 use bytes::Bytes;
 use openraft::EntryPayload;
 
+use super::raft_format;
 use super::raft_types::{Entry, Membership, Payload, Proposal, log_id};
 use crate::storage::wal::LogEntry;
 
@@ -18,15 +19,13 @@ const KIND_PROPOSAL: u8 = 1;
 const KIND_MEMBERSHIP: u8 = 2;
 
 /// Encodes an entry for the WAL.
-pub(crate) fn to_wal_entry(entry: Entry) -> io::Result<LogEntry> {
+pub(crate) fn to_wal_entry(entry: Entry) -> LogEntry {
     let (kind, payload) = match entry.payload {
         EntryPayload::Blank => (KIND_BLANK, Bytes::new()),
         EntryPayload::Normal(proposal) => (KIND_PROPOSAL, proposal.bytes().clone()),
-        EntryPayload::Membership(membership) => {
-            (KIND_MEMBERSHIP, serde_json::to_vec(&membership).map_err(io::Error::other)?.into())
-        }
+        EntryPayload::Membership(membership) => (KIND_MEMBERSHIP, raft_format::encode(&membership)),
     };
-    Ok(LogEntry { index: entry.log_id.index, term: entry.log_id.leader_id.term, kind, payload })
+    LogEntry { index: entry.log_id.index, term: entry.log_id.leader_id.term, kind, payload }
 }
 
 /// Returns true if `entry` holds commands.
@@ -43,7 +42,7 @@ pub(crate) fn from_wal_entry(entry: LogEntry) -> io::Result<Entry> {
                 .ok_or_else(|| invalid(format!("log entry {}: proposal is truncated", entry.index)))?,
         ),
         KIND_MEMBERSHIP => {
-            let membership: Membership = serde_json::from_slice(&entry.payload)
+            let membership: Membership = raft_format::decode(&entry.payload)
                 .map_err(|error| invalid(format!("log entry {}: membership: {error}", entry.index)))?;
             EntryPayload::Membership(membership)
         }

@@ -242,7 +242,7 @@ impl Applier {
 
     fn apply_locked(&self, applied_state: &mut AppliedState, entry: Entry, commands: &[Command]) -> io::Result<()> {
         #[cfg(feature = "simulation")]
-        let observed = crate::persist::wal_entry::to_wal_entry(entry.clone())?;
+        let observed = crate::persist::wal_entry::to_wal_entry(entry.clone());
         debug_assert!(
             applied_state.log_id.is_none_or(|last| last.index < entry.log_id.index),
             "entries are applied in log order"

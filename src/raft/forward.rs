@@ -262,8 +262,7 @@ impl Proposer {
         if let Ok(request) = codec::decode_append(request)
             && self.divergence_guard.check_append(&request).is_ok()
         {
-            // One poll enqueues the request. Raft responds only after earlier writes are durable,
-            // and the response is not needed.
+            // One poll enqueues the request, and the response is not needed.
             drop(unconstrained(self.replica.raft.append_entries(request)).now_or_never());
         }
     }

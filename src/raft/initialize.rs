@@ -1,29 +1,15 @@
-//! Raft initialization: bootstraps a new cluster, and elects a sole voter without delay. Runs once,
-//! as a task started by [`Node::start`].
+//! Raft initialization: bootstraps a new cluster. Runs once, as a task started by [`Node::start`].
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{Node, POLL_INTERVAL, reads, transport};
-use crate::persist::raft_types;
+use super::{Node, POLL_INTERVAL, transport};
 use crate::proto::peer::ConfirmRequest;
 
 /// Election timeouts for which a new cluster waits for its lowest-ID member to initialize it.
 const GRACE_ELECTION_TIMEOUTS: u32 = 1;
 
 impl Node {
-    /// Campaigns immediately if this member is the only voter. Uses the log's membership, because
-    /// nothing may be applied yet.
-    async fn elect_if_sole_voter(&self) -> Result<(), openraft::errors::Fatal<raft_types::TypeConfig>> {
-        let me = BTreeSet::from([self.replica.identity.member_id]);
-        let is_sole_voter = self.replica.raft.with_raft_state(move |state| {
-            let membership = state.membership_state.effective().membership();
-            membership.voter_ids().next().is_some() && reads::is_quorum(membership, &me)
-        });
-        if is_sole_voter.await? { self.replica.raft.trigger().elect(false).await } else { Ok(()) }
-    }
-
-    /// Initializes a new cluster, or elects a restarted sole voter.
+    /// Initializes a new cluster.
     ///
     /// To avoid split votes, the member with the lowest ID initializes a new cluster as soon as it
     /// reaches a quorum. The other members do so after a grace period, in case that member is down.
@@ -35,9 +21,6 @@ impl Node {
             Err(error) => return tracing::error!(%error, "raft stopped during startup"),
         };
         if initialized {
-            if let Err(error) = self.elect_if_sole_voter().await {
-                tracing::error!(%error, "raft stopped during startup");
-            }
             return;
         }
         let members = &self.replica.options.initial_members;

@@ -1,9 +1,9 @@
 //! Leadership transfer (Raft thesis, §3.10): moves leadership without making clients wait for an
 //! election timeout. Used by `MoveLeader`, the autopilot and graceful shutdown.
 //!
-//! openraft sends the transfer request once and never cancels the transfer. The old leader sends no
-//! heartbeats and accepts no writes until there is a new leader. If the request is lost, or arrives
-//! before the latest entries, that takes an election timeout. This module therefore repeats the
+//! openraft sends the transfer request once. The old leader sends no heartbeats and accepts no
+//! writes until there is a new leader. If the request is lost, or arrives before the latest entries,
+//! the transfer expires and any member may win the election. This module therefore repeats the
 //! request, and never picks an inactive member.
 
 use std::cmp::Reverse;

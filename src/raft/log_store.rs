@@ -19,7 +19,8 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::base::pending_io::PendingIo;
-use crate::persist::raft_types::{Entry, LogId, TypeConfig, Vote, log_id};
+use crate::persist::raft_format::{self, Stored, encode};
+use crate::persist::raft_types::{Entry, LogId, Proposal, TypeConfig, Vote, log_id};
 use crate::persist::wal_entry::{from_wal_entry, to_wal_entry};
 use crate::storage::data_dir::Takeover;
 use crate::storage::wal::{Completion, Wal, WalState};
@@ -250,12 +251,20 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.entries(start, end).try_collect().await
     }
 
+    /// Yields the entries to apply, without their proposals. openraft collects the whole stream
+    /// before it applies any entry, and the committed backlog may exceed the member's memory. The
+    /// state machine loads each proposal when it is due.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (start, end) = bounds(&range);
-        self.entries(start, end)
+        self.entries(start, end).map_ok(|mut entry| {
+            if let EntryPayload::Normal(proposal) = &mut entry.payload {
+                *proposal = Proposal::UNLOADED;
+            }
+            entry
+        })
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
@@ -314,7 +323,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if self.import.as_ref().is_some_and(|(own_id, _)| vote.committed || vote.leader_id.voted_for == *own_id) {
             self.take_over_from_etcd().await?;
         }
-        let bytes = encode(vote)?;
+        let bytes = encode(vote);
         // openraft starts from the stored vote, and rejects every message with a lower one.
         let stored_term = self.vote().map_or(0, |stored| stored.leader_id.term);
         assert!(stored_term <= vote.leader_id.term, "votes never regress: {vote} follows term {stored_term}");
@@ -333,7 +342,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         if let Some(committed) = committed {
-            self.wal.save_committed(encode(&committed)?);
+            self.wal.save_committed(encode(&committed));
             self.cache.lock().committed = Some(committed);
         }
         Ok(())
@@ -361,11 +370,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             if before.is_none() && first.index > 0 {
                 // openraft starts a log at index 0, but its conformance suite starts at 1. Mark the
                 // earlier indexes as never written.
-                let no_log_id = encode(&None::<LogId>)?;
+                let no_log_id = encode(&None::<LogId>);
                 self.wal.purge(first.index - 1, no_log_id, Box::new(|_| ()));
             }
         }
-        let entries = entries.into_iter().map(to_wal_entry).collect::<io::Result<Vec<_>>>()?;
+        let entries = entries.into_iter().map(to_wal_entry).collect::<Vec<_>>();
         #[cfg(feature = "simulation")]
         if let Some(observer) = &self.observer {
             observer.appended(&entries);
@@ -384,7 +393,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, purged: LogId) -> Result<(), io::Error> {
-        let bytes = encode(&purged)?;
+        let bytes = encode(&purged);
         // Do not wait for the disk, because openraft sends no heartbeats until this returns. A
         // purge undone by a power failure is repeated, and `Node::failure` detects WAL errors.
         self.wal.purge(purged.index, bytes, Box::new(|_| ()));
@@ -409,7 +418,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 /// Fails on I/O errors.
 pub fn start_log_after(wal: &Wal, member_id: u64, applied: LogId, term: u64) -> io::Result<()> {
     save_self_vote(wal, member_id, term.max(applied.leader_id.term))?;
-    let purged = encode(&applied)?;
+    let purged = encode(&applied);
     wait_for(|done| wal.purge(applied.index, purged, done))
 }
 
@@ -418,7 +427,7 @@ pub fn start_log_after(wal: &Wal, member_id: u64, applied: LogId, term: u64) -> 
 /// # Errors
 /// Fails on I/O errors.
 pub fn save_self_vote(wal: &Wal, member_id: u64, term: u64) -> io::Result<()> {
-    let vote = encode(&Vote::new(term, member_id))?;
+    let vote = encode(&Vote::new(term, member_id));
     wait_for(|done| wal.save_vote(vote, done))
 }
 
@@ -430,7 +439,7 @@ pub fn append(wal: &Wal, entries: Vec<Entry>) -> io::Result<()> {
     if entries.is_empty() {
         return Ok(());
     }
-    let entries = entries.into_iter().map(to_wal_entry).collect::<io::Result<Vec<_>>>()?;
+    let entries = entries.into_iter().map(to_wal_entry).collect::<Vec<_>>();
     wait_for(|done| wal.append(entries, done))
 }
 
@@ -455,14 +464,10 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     (start, end)
 }
 
-fn encode(value: &impl serde::Serialize) -> io::Result<Bytes> {
-    serde_json::to_vec(value).map(Bytes::from).map_err(io::Error::other)
-}
-
-fn decode<T: serde::de::DeserializeOwned>(field: &str, bytes: Option<&Bytes>) -> io::Result<Option<T>> {
+fn decode<T: Stored>(field: &str, bytes: Option<&Bytes>) -> io::Result<Option<T>> {
     bytes
         .map(|bytes| {
-            serde_json::from_slice(bytes).map_err(|error| invalid(format!("invalid {field} in the WAL: {error}")))
+            raft_format::decode(bytes).map_err(|error| invalid(format!("invalid {field} in the WAL: {error}")))
         })
         .transpose()
 }

@@ -22,6 +22,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::membership::RaftMembershipEdit as _;
+use openraft::raft::ClientWriteResponse;
 use openraft::{ChangeMembers, Precondition};
 
 use super::guards::hang_monitor::HangMonitor;
@@ -34,7 +36,7 @@ use super::{Leadership, error};
 use crate::config::{Url, ids};
 use crate::logging::field_list;
 use crate::metrics::AutopilotAction;
-use crate::persist::raft_types::{LogId, MemberInfo, Membership};
+use crate::persist::raft_types::{LogId, MemberInfo, Membership, Payload, TypeConfig};
 use crate::proto::{etcdserverpb as pb, peer};
 
 /// Delay before retrying a change that is blocked by another change.
@@ -311,7 +313,7 @@ impl MembershipChanges {
 
     async fn move_leader(&self, to: u64) -> Result<AppliedChange, ChangeError> {
         // The target must be a Raft voter. A member that awaits automatic promotion looks like a
-        // voter to clients but cannot be elected, so the leader would reject writes forever.
+        // voter to clients but cannot be elected.
         if !self.replica.voters().contains(&to) {
             return Err(Error::BadTransferee.into());
         }
@@ -471,24 +473,45 @@ impl MembershipChanges {
         base: LogId,
     ) -> Result<WriteOutcome, error::Error> {
         debug_assert!(self.membership_lock.try_lock().is_err(), "changes are made one at a time");
-        let precondition = Precondition::LastMembershipLogId { last_membership_log_id: Some(base) };
-        match self.replica.raft.change_membership_if(changes.clone(), false, [precondition]).await {
-            Ok(written) => Ok(WriteOutcome::Applied(written.log_id.index)),
+        let applied = self.replica.applier.cluster_members().membership.clone();
+        if *applied.log_id() != Some(base) {
+            return Ok(WriteOutcome::Rejected);
+        }
+        let current = applied.membership();
+        let goal = changes.clone().apply(current, false).map_err(|error| error::Error::Fatal(error.to_string()))?;
+        let raft = &self.replica.raft;
+        let after = |id| [Precondition::LastMembershipLogId { last_membership_log_id: Some(id) }];
+        if is_joint(current) || goal.get_joint_config() == current.get_joint_config() {
+            let written = Self::written_id(raft.change_membership_if(changes, false, after(base)).await)?;
+            return Ok(written.map_or(WriteOutcome::Rejected, |id| WriteOutcome::Applied(id.index)));
+        }
+        // openraft would change a single voter in one step. An outgoing voter would then receive no
+        // entry that announces its removal.
+        let configs = [current.get_joint_config().clone(), goal.get_joint_config().clone()].concat();
+        let voters: BTreeSet<u64> = current.voter_ids().collect();
+        let nodes = current.nodes().filter(|(id, _)| voters.contains(id)).chain(goal.nodes());
+        let nodes: BTreeMap<u64, MemberInfo> = nodes.map(|(&id, info)| (id, info.clone())).collect();
+        let joint = Membership::new(configs, nodes).map_err(|error| error::Error::Fatal(error.to_string()))?;
+        let Some(joint_id) = Self::written_id(raft.append_membership(joint, Payload::Blank, after(base)).await)? else {
+            return Ok(WriteOutcome::Rejected);
+        };
+        let written = Self::written_id(raft.append_membership(goal, Payload::Blank, after(joint_id)).await)?;
+        Ok(written.map_or(WriteOutcome::Joint(joint_id), |id| WriteOutcome::Applied(id.index)))
+    }
+
+    /// Returns the log ID of an applied membership entry, or `None` if Raft has not appended it.
+    fn written_id(
+        result: Result<ClientWriteResponse<TypeConfig>, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>,
+    ) -> Result<Option<LogId>, error::Error> {
+        match result {
+            Ok(written) => Ok(Some(written.log_id)),
             Err(RaftError::APIError(
                 ClientWriteError::ForwardToLeader(_)
                 | ClientWriteError::PreconditionFailed(_)
-                | ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_)),
-            )) => {
-                // The error does not say which of the two entries was rejected. The applied
-                // membership does, because the joint entry is applied before the final entry is
-                // written.
-                let cluster_members = self.replica.applier.cluster_members();
-                let applied = cluster_members.membership.log_id().filter(|id| *id != base);
-                Ok(match applied.filter(|_| reflects_change(cluster_members.membership.membership(), &changes)) {
-                    Some(id) => WriteOutcome::Joint(id),
-                    None => WriteOutcome::Rejected,
-                })
-            }
+                | ClientWriteError::ChangeMembershipError(
+                    ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
+                ),
+            )) => Ok(None),
             Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => Err(error::Error::LeaderChanged),
             Err(error) => Err(error::Error::Fatal(error.to_string())),
         }
@@ -754,22 +777,6 @@ enum WriteOutcome {
 
 fn is_joint(membership: &Membership) -> bool {
     membership.get_joint_config().len() > 1
-}
-
-/// Returns true if the incoming voters of `membership` reflect `changes`.
-fn reflects_change(membership: &Membership, changes: &ChangeMembers<u64, MemberInfo>) -> bool {
-    let Some(voters) = membership.get_joint_config().last() else { return false };
-    match changes {
-        ChangeMembers::AddVoterIds(ids) => ids.is_subset(voters),
-        ChangeMembers::RemoveVoters(ids) => ids.is_disjoint(voters),
-        ChangeMembers::Batch(changes) => changes.iter().all(|change| match change {
-            ChangeMembers::AddNodes(nodes) => nodes.keys().all(|id| membership.get_node(id).is_some()),
-            ChangeMembers::RemoveNodes(ids) => ids.iter().all(|id| membership.get_node(id).is_none()),
-            change => reflects_change(membership, change),
-        }),
-        // Other changes need no joint configuration.
-        _ => false,
-    }
 }
 
 fn quorum(voters: usize) -> usize {

@@ -332,9 +332,10 @@ impl Node {
         resync::records::RecordFetcher::attach(parts.snapshots.dir(), std::sync::Weak::new());
         parts.flusher.start(applier.state.clone(), parts.disk_space.clone()).map_err(|error| fatal(&error))?;
         let config = raft_config(&options, parts.identity.cluster_id).validate().map_err(|error| fatal(&error))?;
-        let mut state_machine = StateMachine::new(applier.clone(), parts.snapshots.clone(), parts.flusher.clone())
-            .with_history_limit(options.history_bytes);
-        state_machine.replay(log_store.clone()).await.map_err(|error| fatal(&error))?;
+        let mut state_machine =
+            StateMachine::new(applier.clone(), log_store.clone(), parts.snapshots.clone(), parts.flusher.clone())
+                .with_history_limit(options.history_bytes);
+        state_machine.replay().await.map_err(|error| fatal(&error))?;
         let network = Network(peers.clone(), log_store.clone(), batcher.clone());
         let raft = Raft::new(parts.identity.member_id, Arc::new(config), network, log_store.clone(), state_machine)
             .await

@@ -18,8 +18,8 @@ use futures_util::stream::{self, BoxStream, Stream, StreamExt};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::{AnyError, OptionalSend};
 use parking_lot::Mutex;
@@ -72,31 +72,26 @@ type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 pub struct Network(pub Arc<Peers>, pub LogStore, pub Arc<Batcher>);
 
 /// openraft's client for one peer. openraft creates several clients per peer.
-///
-/// The third field is this member's term when the client was created.
-pub struct RaftClient(Arc<Peer>, LogStore, u64, Arc<Batcher>);
+pub struct RaftClient {
+    peer: Arc<Peer>,
+    log_store: LogStore,
+    batcher: Arc<Batcher>,
+    /// True for the client of openraft's heartbeat worker.
+    is_for_heartbeats: bool,
+}
 
 impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = RaftClient;
 
     async fn new_client(&mut self, target: u64, node: &MemberInfo) -> RaftClient {
-        RaftClient(self.0.get_or_add(target, node), self.1.clone(), term_of(&self.1), self.2.clone())
+        let Self(peers, log_store, batcher) = self;
+        let peer = peers.get_or_add(target, node);
+        RaftClient { peer, log_store: log_store.clone(), batcher: batcher.clone(), is_for_heartbeats: false }
     }
-}
 
-fn term_of(log_store: &LogStore) -> u64 {
-    log_store.vote().map_or(0, |vote| vote.leader_id.term)
-}
-
-/// Ends openraft's requests once this member has left `term`.
-///
-/// A deposed leader's stream must not be polled: openraft would take the next leader's entries for
-/// its own, and compute a reversed range if they end at a lower index.
-fn within_term<S: Stream + Unpin>(mut input: S, log_store: LogStore, term: u64) -> impl Stream<Item = S::Item> + Unpin {
-    stream::poll_fn(move |context| match term_of(&log_store) > term {
-        true => Poll::Ready(None),
-        false => input.poll_next_unpin(context),
-    })
+    async fn new_heartbeat_client(&mut self, target: u64, node: &MemberInfo) -> RaftClient {
+        RaftClient { is_for_heartbeats: true, ..self.new_client(target, node).await }
+    }
 }
 
 /// A follower's acknowledged position when a request or stream started. Conflicts are checked
@@ -115,10 +110,10 @@ impl AckBaseline {
 
     /// Records an acknowledgement. A conflict at an acknowledged entry is a rollback (see
     /// `guards::rollback`). openraft would retry it without a pause, so it becomes an error.
-    fn check(self, peer: &Peer, result: StreamAppendResult<TypeConfig>) -> RpcResult<StreamAppendResult<TypeConfig>> {
+    fn check(self, peer: &Peer, result: AppendResult<TypeConfig>) -> RpcResult<AppendResult<TypeConfig>> {
         match result {
             Ok(matching) => peer.acks.record(peer.id, self.term, matching),
-            Err(StreamAppendError::Conflict(at)) if Some(at) <= self.matching => {
+            Err(AppendError::Conflict { log_id: at, .. }) if Some(at) <= self.matching => {
                 peer.acks.mark_rolled_back(peer.id);
                 return Err(RPCError::Unreachable(unreachable(&"the follower has lost entries that it acknowledged")));
             }
@@ -146,13 +141,13 @@ fn validate_response(
     peer: &Peer,
     response: peer::AppendResponse,
     newest: Option<LogId>,
-) -> RpcResult<StreamAppendResult<TypeConfig>> {
+) -> RpcResult<AppendResult<TypeConfig>> {
     peer.check_term(response.higher.as_ref()).map_err(malformed)?;
     let result = codec::decode_append_response(response).map_err(malformed)?;
     let reported = match &result {
         Ok(matching) => *matching,
-        Err(StreamAppendError::Conflict(at)) => Some(*at),
-        Err(StreamAppendError::HigherVote(_)) => None,
+        Err(AppendError::Conflict { log_id: at, .. }) => Some(*at),
+        Err(AppendError::HigherVote(_)) => None,
     };
     if reported > newest {
         return Err(malformed(Malformed(format!(
@@ -234,6 +229,12 @@ impl InFlight {
         newest
     }
 
+    /// Returns true if the request stream has ended and every request has its response.
+    fn has_finished(&self) -> bool {
+        let window = self.window.lock();
+        window.is_closed && window.request_sizes.is_empty()
+    }
+
     fn is_empty(&self) -> bool {
         self.window.lock().request_sizes.is_empty()
     }
@@ -241,13 +242,10 @@ impl InFlight {
 
 /// Sends a request without entries.
 ///
-/// openraft abandons a heartbeat when the next one is due, but a distant or busy follower may
+/// The wait for a heartbeat ends when the next one is due, but a distant or busy follower may
 /// always take longer than that. A late response therefore completes whichever heartbeat is waiting
 /// when it arrives.
-async fn heartbeat(
-    peer: &Arc<Peer>,
-    request: AppendEntriesRequest<TypeConfig>,
-) -> RpcResult<StreamAppendResult<TypeConfig>> {
+async fn heartbeat(peer: &Arc<Peer>, request: AppendEntriesRequest<TypeConfig>) -> RpcResult<AppendResult<TypeConfig>> {
     let (vote, started, baseline) = (request.vote, peer.now(), AckBaseline::capture(peer, &request.vote));
     let request = codec::encode_append(peer.envelope(), request);
     let last = codec::last_log_id(&request);
@@ -323,7 +321,7 @@ async fn next_within_yields<T>(input: &mut (impl Stream<Item = T> + Unpin), yiel
     .await
 }
 
-type AppendResults<'s> = BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>;
+type AppendResults<'s> = BoxStream<'s, RpcResult<AppendResult<TypeConfig>>>;
 
 /// Opens a stream that carries all of `input`.
 async fn append<S>(
@@ -388,7 +386,7 @@ impl FollowerProgress {
     /// Most entries commit before the slowest follower responds. Reporting that response would cost
     /// a Raft loop iteration and a metrics rebuild. It is skipped if a later response is certain to
     /// supersede it, unless the report interval has passed.
-    async fn next(&mut self) -> Option<RpcResult<StreamAppendResult<TypeConfig>>> {
+    async fn next(&mut self) -> Option<RpcResult<AppendResult<TypeConfig>>> {
         loop {
             let result = next_response(&mut self.responses, &self.peer, &self.in_flight).await?;
             match (&result, self.in_flight.is_empty()) {
@@ -413,7 +411,7 @@ async fn next_response(
     responses: &mut ResponseStream<peer::AppendResponse>,
     peer: &Peer,
     in_flight: &InFlight,
-) -> Option<RpcResult<StreamAppendResult<TypeConfig>>> {
+) -> Option<RpcResult<AppendResult<TypeConfig>>> {
     loop {
         let has_in_flight = !in_flight.is_empty();
         let response = match unless_stalled(APPEND_TIMEOUT, || peer.append_progress(), responses.next()).await {
@@ -425,6 +423,8 @@ async fn next_response(
                     peer.id
                 )))));
             }
+            // openraft polls a stopped stream to its end, which a hung follower never sends.
+            None if in_flight.has_finished() => return None,
             None => continue,
         };
         if !peer.is_inbound_open() {
@@ -456,39 +456,41 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
-        _option: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
-        let result = heartbeat(&self.0, rpc).await?;
-        Ok(match result {
-            Ok(_) => AppendEntriesResponse::Success,
-            Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
-            Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
-        })
+        option: RPCOption,
+    ) -> RpcResult<AppendResult<TypeConfig>> {
+        let response = heartbeat(&self.peer, rpc);
+        if !self.is_for_heartbeats {
+            return response.await;
+        }
+        // openraft sends no heartbeat while one is pending. A lost one would silence the leader, and
+        // a long round trip would let its lease expire between responses.
+        let response = tokio::time::timeout(option.hard_ttl(), response).await;
+        response.map_err(|elapsed| RPCError::Unreachable(unreachable(&elapsed)))?
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
-        input: S,
-        _option: RPCOption,
+        mut input: S,
+        option: RPCOption,
     ) -> futures_util::future::BoxFuture<'s, RpcResult<AppendResults<'s>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        let (peer, log_store, batcher) = (self.0.clone(), self.1.clone(), self.3.clone());
-        let mut input = within_term(input, log_store.clone(), self.2);
+        let peer = self.peer.clone();
+        let log_store = self.log_store.clone();
+        let batcher = self.batcher.clone();
         Box::pin(async move {
             let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
             if !first.entries.is_empty() {
                 return append(peer, log_store, batcher, stream::once(ready(first)).chain(input)).await;
             }
-            let result = heartbeat(&peer, first).await?;
+            let result = self.append_entries(first, option).await?;
             let succeeded = result.is_ok();
             let head = stream::once(ready(Ok(result)));
             if !succeeded {
                 return Ok(head.boxed());
             }
-            // The stream opens only when openraft polls for more, which it never does for a
-            // heartbeat.
+            // The stream opens only if another request follows, which none does after a heartbeat.
             let rest = stream::once(append(peer, log_store, batcher, input)).flat_map(|opened| match opened {
                 Ok(responses) => responses,
                 Err(error) => stream::once(ready(Err(error))).boxed(),
@@ -527,8 +529,8 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
-        let request = codec::encode_transfer(self.0.envelope(), &request);
-        let response = self.0.call_control(option.soft_ttl(), &request).await.map_err(to_rpc_error)?;
+        let request = codec::encode_transfer(self.peer.envelope(), &request);
+        let response = self.peer.call_control(option.soft_ttl(), &request).await.map_err(to_rpc_error)?;
         if response.refusal.is_empty() {
             return Ok(Ok(()));
         }
@@ -543,12 +545,12 @@ impl RaftClient {
         pre_vote: bool,
         timeout: Duration,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        if self.0.acks.own_rollback().is_some() {
+        if self.peer.acks.own_rollback().is_some() {
             return Err(RPCError::Unreachable(unreachable(&"a rolled-back member does not campaign")));
         }
-        let request = codec::encode_vote_request(self.0.envelope(), request, pre_vote);
-        let response = self.0.call_control(timeout, &request).await.map_err(to_rpc_error)?;
-        self.0.check_term(response.vote.as_ref()).map_err(malformed)?;
+        let request = codec::encode_vote_request(self.peer.envelope(), request, pre_vote);
+        let response = self.peer.call_control(timeout, &request).await.map_err(to_rpc_error)?;
+        self.peer.check_term(response.vote.as_ref()).map_err(malformed)?;
         codec::decode_vote_response(response).map_err(malformed)
     }
 
@@ -559,19 +561,19 @@ impl RaftClient {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         // Probe the peer first, because openraft retries twice per second while a member is down.
         let request = peer::ConfirmRequest {
-            envelope: self.0.envelope(),
+            envelope: self.peer.envelope(),
             precedes_snapshot: true,
             ..peer::ConfirmRequest::default()
         };
         let receiver = self
-            .0
-            .call_control(self.0.response_timeout * 2, &request)
+            .peer
+            .call_control(self.peer.response_timeout * 2, &request)
             .await
             .map_err(|failure| StreamingError::Unreachable(unreachable(&failure)))?;
-        if self.0.is_out_of_space.load(Ordering::Relaxed)
+        if self.peer.is_out_of_space.load(Ordering::Relaxed)
             && self.send_entries_up_to(vote, snapshot.meta.last_log_id).await
         {
-            self.0.is_out_of_space.store(false, Ordering::Relaxed);
+            self.peer.is_out_of_space.store(false, Ordering::Relaxed);
             return Ok(SnapshotResponse::new(vote));
         }
         let unreadable = |error: io::Error| StreamingError::Unreachable(unreachable(&error));
@@ -582,33 +584,33 @@ impl RaftClient {
         let outgoing = prepare.await.map_err(io::Error::other).flatten().map_err(unreadable)?;
         let bytes = outgoing.bytes;
         let header = |bytes| {
-            let (envelope, vote) = (self.0.envelope(), Some(codec::encode_vote(&vote)));
+            let (envelope, vote) = (self.peer.envelope(), Some(codec::encode_vote(&vote)));
             let head =
                 peer::SnapshotHead { envelope, vote, last: snapshot.meta.last_log_id.map(codec::encode_log_id), bytes };
             peer::SnapshotRequest { head: Some(head), chunk: Bytes::new() }
         };
-        if self.0.is_out_of_space.load(Ordering::Relaxed) {
+        if self.peer.is_out_of_space.load(Ordering::Relaxed) {
             self.probe_free_space(header(bytes)).await?;
         }
-        tracing::info!(to = format!("{:x}", self.0.id), bytes, "sending a snapshot");
-        let (transfer, started) = (self.0.metrics.snapshots_sent.begin(), self.0.now());
-        let (reader, chunks) = stream_snapshot(outgoing, self.1.catch_up_io.clone());
+        tracing::info!(to = format!("{:x}", self.peer.id), bytes, "sending a snapshot");
+        let (transfer, started) = (self.peer.metrics.snapshots_sent.begin(), self.peer.now());
+        let (reader, chunks) = stream_snapshot(outgoing, self.log_store.catch_up_io.clone());
         let requests = stream::once(ready(header(bytes))).chain(chunks);
-        let response = self.0.send_file(snapshot_timeout(bytes), requests).await;
-        self.0.is_out_of_space.store(is_rejected_with(&response, Code::ResourceExhausted), Ordering::Relaxed);
+        let response = self.peer.send_file(snapshot_timeout(bytes), requests).await;
+        self.peer.is_out_of_space.store(is_rejected_with(&response, Code::ResourceExhausted), Ordering::Relaxed);
         // The reader finishes when the stream ends. Check it first, because a read error truncates
         // the stream.
         reader.await.map_err(io::Error::other).and_then(|read| read).map_err(unreadable)?;
-        let response = response.inspect_err(|failure| self.0.record_broken_transfer(failure));
+        let response = response.inspect_err(|failure| self.peer.record_broken_transfer(failure));
         let response = response.map_err(|failure| StreamingError::Unreachable(unreachable(&failure)))?;
         let leader_vote = vote;
-        let vote = self.0.check_term(response.vote.as_ref()).and_then(|()| codec::decode_vote(response.vote));
+        let vote = self.peer.check_term(response.vote.as_ref()).and_then(|()| codec::decode_vote(response.vote));
         let vote = vote.map_err(|error| StreamingError::Network(NetworkError::new(&AnyError::new(&error))))?;
         if vote == leader_vote {
-            self.0.acks.record(self.0.id, leader_vote.leader_id.term, snapshot.meta.last_log_id);
+            self.peer.acks.record(self.peer.id, leader_vote.leader_id.term, snapshot.meta.last_log_id);
         }
-        transfer.succeeded(self.0.now().saturating_sub(started).as_secs_f64());
-        tracing::info!(to = format!("{:x}", self.0.id), bytes, "snapshot sent");
+        transfer.succeeded(self.peer.now().saturating_sub(started).as_secs_f64());
+        tracing::info!(to = format!("{:x}", self.peer.id), bytes, "snapshot sent");
         Ok(SnapshotResponse::new(vote))
     }
 
@@ -618,11 +620,11 @@ impl RaftClient {
     /// A follower without space for two states fetches a snapshot outside Raft. openraft never probes a
     /// follower again once it needs a snapshot, and would offer one forever.
     async fn send_entries_up_to(&self, vote: Vote, last: Option<LogId>) -> bool {
-        let Some((purged, last)) = self.1.purged().zip(last) else { return false };
+        let Some((purged, last)) = self.log_store.purged().zip(last) else { return false };
         if !self.has_entry(vote, purged).await {
             return false;
         }
-        let requests = stream::unfold((self.1.clone(), purged), move |(log_store, previous)| async move {
+        let requests = stream::unfold((self.log_store.clone(), purged), move |(log_store, previous)| async move {
             if previous.index >= last.index {
                 return None;
             }
@@ -640,7 +642,9 @@ impl RaftClient {
             };
             Some((request, (log_store, end)))
         });
-        let Ok(mut results) = append(self.0.clone(), self.1.clone(), self.3.clone(), Box::pin(requests)).await else {
+        let Ok(mut results) =
+            append(self.peer.clone(), self.log_store.clone(), self.batcher.clone(), Box::pin(requests)).await
+        else {
             return false;
         };
         while matches!(results.next().await, Some(Ok(Ok(matching))) if matching < Some(last)) {}
@@ -650,13 +654,13 @@ impl RaftClient {
     /// Returns true if the follower confirms that its log is durable up to `id`.
     async fn has_entry(&self, vote: Vote, id: LogId) -> bool {
         let probe = AppendEntriesRequest { vote, prev_log_id: Some(id), leader_commit: None, entries: Vec::new() };
-        matches!(heartbeat(&self.0, probe).await, Ok(Ok(_)))
+        matches!(heartbeat(&self.peer, probe).await, Ok(Ok(_)))
     }
 
     /// Sends only the snapshot header to a peer that had no space for the previous snapshot. This
     /// avoids reading the files for another rejection.
     async fn probe_free_space(&self, header: peer::SnapshotRequest) -> Result<(), StreamingError<TypeConfig>> {
-        let response = self.0.send_file(self.0.response_timeout * 2, stream::once(ready(header))).await;
+        let response = self.peer.send_file(self.peer.response_timeout * 2, stream::once(ready(header))).await;
         if is_rejected_with(&response, Code::InvalidArgument) {
             // The peer has space, and rejected the snapshot only because the data was missing.
             return Ok(());
@@ -723,7 +727,6 @@ mod tests {
     use std::path::Path;
 
     use http::{HeaderMap, HeaderValue};
-    use openraft::storage::RaftLogStorage as _;
     use tokio::io::{DuplexStream, duplex};
     use tokio_stream::wrappers::WatchStream;
 
@@ -777,17 +780,22 @@ mod tests {
             Clock::system(),
             Duration::from_secs(60),
         );
-        let peer =
-            peers.get_or_add(2, &MemberInfo { peer_urls: vec!["http://127.0.0.1:1".into()], becomes_voter: false });
-        let beat = || {
+        let disk = Arc::new(SimDisk::new());
+        disk.create_dir_all(Path::new("/log")).unwrap();
+        let (wal, recovered) = Wal::open(disk, Path::new("/log"), WalOptions::in_memory(Clock::system())).unwrap();
+        let log_store = LogStore::new(Arc::new(wal), &recovered).unwrap();
+        let mut network = Network(Arc::new(peers), log_store, Arc::new(Batcher::new(1)));
+        let info = MemberInfo { peer_urls: vec!["http://127.0.0.1:1".into()], becomes_voter: false };
+        let mut client = network.new_heartbeat_client(2, &info).await;
+        let mut beat = async |interval| {
             let vote = Vote::new_committed(1, 1);
-            heartbeat(&peer, AppendEntriesRequest { vote, prev_log_id: None, leader_commit: None, entries: Vec::new() })
+            let request = AppendEntriesRequest { vote, prev_log_id: None, leader_commit: None, entries: Vec::new() };
+            client.stream_append(stream::iter([request]), RPCOption::new(interval)).await?.next().await.unwrap()
         };
-        tokio::select! {
-            response = beat() => panic!("{response:?}"),
-            Some(()) = requests.recv() => {}
-        }
-        assert!(matches!(beat().await, Ok(Ok(None))));
+        let first = tokio::time::timeout(Duration::from_secs(60), beat(Duration::from_millis(1))).await;
+        assert!(first.expect("a pending heartbeat makes way for the next").is_err());
+        requests.recv().await.unwrap();
+        assert!(matches!(beat(Duration::from_secs(60)).await, Ok(Ok(None))));
     }
 
     /// A follower of an older release reports its rollback only by a conflict.
@@ -798,7 +806,7 @@ mod tests {
         let peer = peers.get_or_add(2, &MemberInfo::default());
         peers.acks().track([2].into());
         let begin = |term| AckBaseline::capture(&peer, &Vote::new_committed(term, 1));
-        let conflict = |index| Err(StreamAppendError::Conflict(log_id(3, index)));
+        let conflict = |index| Err(AppendError::Conflict { log_id: log_id(3, index), hint: None });
         let overtaken = begin(3);
         assert!(begin(3).check(&peer, Ok(Some(log_id(3, 9)))).is_ok());
         assert!(overtaken.check(&peer, conflict(5)).is_ok());
@@ -807,26 +815,6 @@ mod tests {
         assert!(peers.acks().rolled_back().is_empty());
         assert!(matches!(begin(3).check(&peer, conflict(9)), Err(RPCError::Unreachable(_))));
         assert_eq!(peers.acks().rolled_back(), [2]);
-    }
-
-    /// Polling the stream makes openraft panic with "read_log_entries received reversed range".
-    #[tokio::test]
-    async fn deposed_leader_does_not_poll_replication_stream() {
-        let disk = Arc::new(SimDisk::new());
-        disk.create_dir_all(Path::new("/log")).unwrap();
-        let (wal, recovered) = Wal::open(disk, Path::new("/log"), WalOptions::in_memory(Clock::system())).unwrap();
-        let mut log_store = LogStore::new(Arc::new(wal), &recovered).unwrap();
-        log_store.save_vote(&Vote::new_committed(4, 1)).await.unwrap();
-        let (identity, metrics) = (Arc::new(Identity::new(1, 1)), Arc::new(Metrics::new(&Config::for_test())));
-        let peers = Peers::new(identity, Arc::new(TcpDialer), None, metrics, Clock::system(), Duration::from_secs(60));
-        let mut connection = Network(Arc::new(peers), log_store.clone(), Arc::new(Batcher::new(1)))
-            .new_client(2, &MemberInfo::default())
-            .await;
-        log_store.save_vote(&Vote::new_committed(5, 3)).await.unwrap();
-        let input =
-            stream::poll_fn(|_| -> Poll<Option<AppendEntriesRequest<TypeConfig>>> { panic!("unexpected poll") });
-        let mut responses = connection.stream_append(input, RPCOption::new(Duration::from_secs(60))).await.unwrap();
-        assert!(responses.next().await.is_none());
     }
 
     /// A fixed timeout would abort every attempt to send a large snapshot over a slow link.

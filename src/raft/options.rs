@@ -66,16 +66,15 @@ pub(super) fn raft_config(options: &Options, cluster_id: u64) -> openraft::Confi
         quorum_loss_probe_interval: Some(election_timeout_max * 2),
         // Replicate in parallel with the leader's own disk write (Raft thesis, §10.2.1).
         broadcast_submitted_on_append: Some(true),
-        // With parallel writes, followers may hold entries that a crashed leader has lost. If the
-        // leader resumed its term after a restart, it would reuse their term and index for
-        // different entries, and the logs would diverge undetected.
+        // A restarted leader would campaign at once without a pre-vote, and before the startup
+        // handshakes have shown whether its data was rolled back.
         enable_leader_restore: Some(false),
         max_payload_entries: ENTRIES_PER_REQUEST_MAX,
-        backoff: BACKOFF.to_owned(),
+        backoff: Some(BACKOFF.to_owned()),
         // A lagging follower catches up from the log whenever the entries still exist.
         replication_lag_threshold: u64::MAX,
-        // `maintenance::retention` schedules snapshots and purges. openraft's own policy must be
-        // off, because it overrides a requested purge that is still waiting for a follower.
+        // `maintenance::retention` schedules snapshots and purges. Only it knows which entries
+        // recovery and backups still need.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(options.pre_vote),

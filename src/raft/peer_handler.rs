@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
-use futures_util::{Stream, StreamExt};
+use futures_util::{FutureExt, Stream, StreamExt};
 use openraft::raft::AppendEntriesRequest;
+use tokio::task::coop::unconstrained;
 
 use super::error::Error;
 use super::guards::superseded;
@@ -110,9 +111,8 @@ impl Node {
 
     /// Handles a heartbeat.
     ///
-    /// openraft responds only once all earlier entries are durable. If that is slow, this member
-    /// responds from what is durable already, so that a brief stall of the followers' disks does
-    /// not depose the leader.
+    /// openraft queues its response behind a snapshot install. If that is slow, this member responds
+    /// from what is durable already, so that a leader that needs it for a quorum is not deposed.
     ///
     /// # Errors
     /// Fails if the request is rejected or this member is stopping.
@@ -159,7 +159,7 @@ impl Node {
         }
         self.replica.identity.check_term(request.vote.as_ref())?;
         let (pre_vote, from) = (request.pre_vote, request.envelope.map_or(0, |envelope| envelope.from));
-        let request = codec::decode_vote_request(request)?;
+        let request = codec::decode_vote_request(request, self.replica.log_store.vote())?;
         // Any member that is up may know that this one was rolled back.
         self.handshakes.await_startup().await?;
         // Raft compares the candidate's log with this member's only, which may lag as well.
@@ -247,6 +247,7 @@ impl Node {
                 break;
             }
             self.tracker.record_leader_contact();
+            self.postpone_election(vote);
             let mut writer = file.into_inner();
             let written = disk.spawn(move || writer.write_all(&chunk).map(|()| writer)).await;
             file = DeferredDrop::new(written.map_err(io::Error::other).flatten().map_err(reject)?);
@@ -273,6 +274,17 @@ impl Node {
             transfer.succeeded(self.meter().since(started).as_secs_f64());
         }
         Ok(peer::SnapshotResponse { vote: Some(codec::encode_vote(&vote)) })
+    }
+
+    /// Tells Raft that its leader is alive, if `vote` is that leader's. Raft sees no snapshot chunks,
+    /// and on a slow link they can delay the heartbeats.
+    fn postpone_election(&self, vote: Vote) {
+        let is_from_leader = vote.committed && vote.leader_id.voted_for != self.replica.identity.member_id;
+        if is_from_leader && self.replica.log_store.vote() == Some(vote) {
+            let request = AppendEntriesRequest { vote, prev_log_id: None, leader_commit: None, entries: Vec::new() };
+            // One poll enqueues the request, and the response is not needed.
+            drop(unconstrained(self.replica.raft.append_entries(request)).now_or_never());
+        }
     }
 
     /// Handles a `Confirm` request. Reports this member's vote and supported entry format. If the

@@ -16,7 +16,7 @@ use crate::base::os::memory::ResidentSet;
 use crate::base::{member_scope, memory_budget};
 use crate::persist::applied_state::LoadedState;
 use crate::persist::flusher::Flusher;
-use crate::persist::raft_types::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::persist::raft_types::{Entry, LogId, Proposal, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::persist::snapshot::{Snapshot, SnapshotData, Snapshots};
 use crate::persist::write_failures::Fault;
 use crate::persist::write_stall;
@@ -40,6 +40,9 @@ const INSTALL_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// The state machine that openraft drives.
 pub struct StateMachine {
     applier: Arc<Applier>,
+    log: LogStore,
+    /// The rest of the last log read. These entries are committed, so they never change.
+    read_ahead: std::vec::IntoIter<Entry>,
     snapshots: Snapshots,
     flusher: Flusher,
     /// The write stall limit, from `Options::history_bytes`.
@@ -48,8 +51,8 @@ pub struct StateMachine {
 
 impl StateMachine {
     /// Creates a state machine without backpressure.
-    pub fn new(applier: Arc<Applier>, snapshots: Snapshots, flusher: Flusher) -> Self {
-        Self { applier, snapshots, flusher, history_bytes: None }
+    pub fn new(applier: Arc<Applier>, log: LogStore, snapshots: Snapshots, flusher: Flusher) -> Self {
+        Self { applier, log, read_ahead: Vec::new().into_iter(), snapshots, flusher, history_bytes: None }
     }
 
     /// Slows apply down to the flusher's rate, based on the write stall limit
@@ -59,17 +62,31 @@ impl StateMachine {
         Self { history_bytes, ..self }
     }
 
-    /// Applies the committed entries of `log` that the state lacks. openraft would do so itself, but
+    /// Applies the committed entries that the state lacks. openraft would do so itself, but
     /// it reads 64 entries at a time, whatever their size.
-    pub(super) async fn replay(&mut self, mut log: LogStore) -> io::Result<()> {
+    pub(super) async fn replay(&mut self) -> io::Result<()> {
         let (applied, _) = self.applied_state().await?;
-        let committed = log.read_committed().await?;
+        let committed = self.log.read_committed().await?;
         // openraft reports a gap between the state and the log.
-        if applied >= committed || applied.next_index() < log.purged().next_index() {
+        if applied >= committed || applied.next_index() < self.log.purged().next_index() {
             return Ok(());
         }
-        let entries = log.entries(applied.next_index(), committed.next_index());
+        let entries = self.log.entries(applied.next_index(), committed.next_index());
         self.apply(Box::pin(entries.map_ok(|entry| (entry, None)))).await
+    }
+
+    /// Returns `entry` with its proposal, which [`LogStore`] withholds from openraft's apply queue.
+    async fn load(&mut self, entry: Entry) -> io::Result<Entry> {
+        if entry.payload != EntryPayload::Normal(Proposal::UNLOADED) {
+            return Ok(entry);
+        }
+        let id = entry.log_id;
+        if let Some(loaded) = self.read_ahead.find(|loaded| loaded.log_id == id) {
+            return Ok(loaded);
+        }
+        self.read_ahead = self.log.read(id.index, self.log.committed().next_index()).await?.into_iter();
+        let loaded = self.read_ahead.next().filter(|loaded| loaded.log_id == id);
+        loaded.ok_or_else(|| io::Error::other(format!("the log lacks committed entry {id}")))
     }
 
     /// Returns the memory left before the reserve. The memory guard does not run during the replay.
@@ -212,6 +229,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             self.await_writable_disk().await?;
             self.await_flush().await;
             self.await_compaction().await;
+            let entry = self.load(entry).await?;
             let commands = match &entry.payload {
                 EntryPayload::Normal(proposal) => {
                     Command::decode_batch(proposal.parts().2).map_err(io::Error::other)?

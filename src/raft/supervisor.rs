@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver as _;
+use openraft::metrics::RaftServerMetrics;
 use openraft::vote::RaftLeaderId as _;
 
 use super::leadership::ReportedLeader;
@@ -29,6 +30,7 @@ impl Node {
         let mut reported = ReportedLeader::default();
         let mut unsettled_since = None;
         loop {
+            let seen = metrics.borrow_watched().clone();
             let is_settled = self.refresh_components(&mut reported);
             let wait = if is_settled {
                 unsettled_since = None;
@@ -44,9 +46,19 @@ impl Node {
             if let Some(reason) = self.failure() {
                 self.exit.fail_with(reason);
             }
+            // A follower's `last_leader_contact` changes with every request.
+            let changed = async {
+                while metrics.changed().await.is_ok() {
+                    let current = metrics.borrow_watched().clone();
+                    if (RaftServerMetrics { last_leader_contact: seen.last_leader_contact, ..current }) != seen {
+                        return Some(());
+                    }
+                }
+                None
+            };
             // A closed channel means that Raft has stopped. After a change or a timeout, poll
             // again.
-            if let Ok(Err(_)) = tokio::time::timeout(wait, metrics.changed()).await {
+            if let Ok(None) = tokio::time::timeout(wait, changed).await {
                 return self.on_raft_exit().await;
             }
         }

@@ -181,7 +181,7 @@ fn members(applied_state: &AppliedState, meta: &Meta) -> Vec<etcd_snapshot::Memb
         etcd_snapshot::Member {
             id,
             peer_urls: info.peer_urls.clone(),
-            is_learner: membership.learner_ids().any(|learner| learner == id),
+            is_learner: membership.non_write_voter_ids().any(|learner| learner == id),
             name: published.name,
             client_urls: published.client_ur_ls,
         }

@@ -3,6 +3,7 @@
 mod flusher;
 mod low_space;
 mod peaks;
+mod raft_format;
 mod transfer;
 
 use std::collections::BTreeSet;

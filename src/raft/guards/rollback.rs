@@ -165,7 +165,7 @@ impl RollbackGuard {
         // is safe: the rolled-back member never receives it.
         let next = ack.term + 1;
         let mut request = VoteRequest::new(Vote::new(next, member), Some(log_id(next, 0)));
-        request.leadership_transfer = true;
+        request.leadership_transfer_from = Some(Vote::new_committed(ack.term, self.replica.identity.member_id));
         if let Err(error) = self.replica.raft.vote(request).await {
             tracing::debug!(%error, "raft stopped before it stepped down");
         }

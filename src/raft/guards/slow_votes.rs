@@ -1,8 +1,8 @@
 //! Lets an election finish on slow disks.
 //!
-//! An election takes four syncs in sequence. openraft gives a voter 0.4 election timeouts for one
-//! of them and then starts the next term, so slower disks would never elect a leader. Two measures
-//! apply when a vote is slow to save, or a candidate tries again:
+//! An election takes four syncs in sequence. openraft starts the next one after a single timeout,
+//! so slower disks would never elect a leader. Two measures apply when a vote is slow to save, or a
+//! candidate tries again:
 //!
 //! 1. The candidate requests the votes ahead of openraft, and holds it until they are durable.
 //!    openraft's own requests then repeat them, and need no sync. Only those count, and they still

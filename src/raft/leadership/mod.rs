@@ -91,13 +91,14 @@ impl LeaderTracker {
         let term = server.vote.leader_id().term();
         let me = self.replica.identity.member_id;
         let is_raft_leader = server.state == ServerState::Leader;
-        // openraft ticks 50 times per second to send heartbeats and start elections. A follower
-        // that has just heard from its leader needs neither. Nor does the leader of a single-member
-        // cluster, whose metrics show a new member before that member is added.
+        // The leader of a single-member cluster needs no heartbeat timer. Its metrics show a new
+        // member before that member is added.
         let is_only_member = is_raft_leader && server.membership_config.membership().nodes().count() == 1;
-        let has_recent_leader = leader.is_some_and(|leader| leader != me)
-            && can_pause_ticks(self.time_since_leader_contact(), self.replica.election_timeout());
-        self.replica.raft.runtime_config().tick(!is_only_member && !has_recent_leader);
+        let config = self.replica.raft.runtime_config();
+        // Every call to a setter wakes Raft.
+        if config.is_tick_enabled() == is_only_member {
+            config.tick(!is_only_member);
+        }
         let before = self.leadership();
         if leader == Some(me) && before.leader != Some(me) {
             // Lease timers restart now. The log may still hold the revocation of a lease that
@@ -247,23 +248,9 @@ impl LeaderTracker {
     }
 }
 
-/// Returns true if no election can become due before the next poll. Polls are at most one heartbeat
-/// apart, which is at most 1/5 of `election_timeout`. The earliest election is due after 2/5, if
-/// the leader has given up its lease.
-fn can_pause_ticks(elapsed: Option<Duration>, election_timeout: Duration) -> bool {
-    elapsed.is_some_and(|elapsed| elapsed < election_timeout / 5)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn ticks_pause_between_heartbeats_and_resume_before_election() {
-        let can_pause =
-            |elapsed: Option<u64>| can_pause_ticks(elapsed.map(Duration::from_millis), Duration::from_secs(1));
-        assert_eq!([Some(0), Some(150), Some(200), None].map(can_pause), [true, true, false, false]);
-    }
 
     #[test]
     fn leader_is_new_for_one_election_timeout_per_term() {

@@ -40,7 +40,7 @@ impl Member {
             meter(),
         );
         let applier = Arc::new(applier);
-        let inner = StateMachine::new(applier.clone(), snapshots.clone(), flusher(&snapshots));
+        let inner = StateMachine::new(applier.clone(), super::empty_log(), snapshots.clone(), flusher(&snapshots));
         let machine = CommittingMachine { inner, applier: applier.clone() };
         Self { machine, applier, snapshots, batcher, leases }
     }

@@ -1,5 +1,6 @@
 //! Runs openraft's storage conformance suite, and tests a complete in-memory node.
 
+mod assumptions;
 mod files;
 mod forward;
 mod install;
@@ -44,15 +45,14 @@ struct InMemoryBuilder;
 
 impl StoreBuilder<TypeConfig, LogStore, CommittingMachine, ()> for InMemoryBuilder {
     async fn build(&self) -> Result<((), LogStore, CommittingMachine), StorageError<TypeConfig>> {
-        let (wal, recovered) = open_wal(Arc::new(SimDisk::new()));
         let store = Arc::new(Store::new());
         let snapshots = Snapshots::memory_only();
         let batchers = [Arc::new(Batcher::new(1)), Arc::new(Batcher::new(2))];
         let applied_state = AppliedState::default();
         let applier = Applier::new(0, store.clone(), hub(&store), applied_state, batchers, Box::new(|_| ()), meter());
         let applier = Arc::new(applier);
-        let log_store = LogStore::new(wal, &recovered).expect("an empty log");
-        let inner = StateMachine::new(applier.clone(), snapshots.clone(), flusher(&snapshots));
+        let log_store = empty_log();
+        let inner = StateMachine::new(applier.clone(), log_store.clone(), snapshots.clone(), flusher(&snapshots));
         Ok(((), log_store, CommittingMachine { inner, applier }))
     }
 }
@@ -111,6 +111,11 @@ fn open_wal(disk: Arc<dyn Disk>) -> (Arc<Wal>, WalState) {
     (Arc::new(wal), recovered)
 }
 
+fn empty_log() -> LogStore {
+    let (wal, recovered) = open_wal(Arc::new(SimDisk::new()));
+    LogStore::new(wal, &recovered).unwrap()
+}
+
 fn hub(store: &Arc<Store>) -> Arc<Hub> {
     Arc::new(Hub::new(store.clone(), |_| pb::ResponseHeader::default(), watch::Options::default()))
 }
@@ -145,6 +150,8 @@ async fn openraft_conformance_suite_passes() {
         get_initial_state_with_state
         get_initial_state_last_log_gt_sm
         get_initial_state_last_log_lt_sm
+        get_initial_state_last_log_lt_sm_past_snapshot
+        get_initial_state_sm_lt_purged
         get_initial_state_inverted_log_order
         get_initial_state_conflict_at_same_index
         get_initial_state_log_ids
@@ -431,7 +438,7 @@ async fn apply_stalls_while_flusher_is_far_behind() {
         }
         // The flusher is not running.
         let snapshots = Snapshots::memory_only();
-        let mut machine = StateMachine::new(applier.clone(), snapshots.clone(), flusher(&snapshots))
+        let mut machine = StateMachine::new(applier.clone(), empty_log(), snapshots.clone(), flusher(&snapshots))
             .with_history_limit(allowed.map(|allowed| allowed * MIB));
         let entry = raft_types::Entry { log_id: raft_types::log_id(1, index), payload: openraft::EntryPayload::Blank };
         let mut applying = Box::pin(machine.apply(stream::iter([Ok((entry, None))])));

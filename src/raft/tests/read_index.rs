@@ -42,8 +42,8 @@ async fn vote_is_stored_before_it_is_granted() {
     let term = node.status().term;
     for (term, id) in [(term + 1, 3), (term + 7, 4)] {
         let mut request = VoteRequest::new(Vote::new(term, id), Some(raft_types::log_id(term, 1000)));
-        // Without this flag, the node rejects the vote because it has a live leader.
-        request.leadership_transfer = true;
+        // Without a transfer, the node rejects the vote because it has a live leader.
+        request.leadership_transfer_from = node.replica.log_store.vote();
         let response = node.replica.raft.vote(request).await.unwrap();
         assert!(response.vote_granted, "{response:?}");
         let stored = node.replica.log_store.vote().unwrap();
@@ -60,7 +60,7 @@ async fn leadership_ends_on_voting_for_another_member() {
     let term = node.status().term;
     let last = Some(raft_types::log_id(term + 1, 1000));
     let mut request = VoteRequest::new(Vote::new(term + 1, 3), last);
-    request.leadership_transfer = true;
+    request.leadership_transfer_from = node.replica.log_store.vote();
     assert!(node.replica.raft.vote(request).await.unwrap().vote_granted);
     // As the only voter it may have been elected again by now.
     assert!(
@@ -83,7 +83,7 @@ async fn follower_vote_in_request_confirms_leadership() {
     );
     assert!(!node.is_leadership_confirmed_by(8, None));
     let mut request = VoteRequest::new(Vote::new(term + 1, 3), Some(raft_types::log_id(term + 1, 1000)));
-    request.leadership_transfer = true;
+    request.leadership_transfer_from = node.replica.log_store.vote();
     assert!(node.replica.raft.vote(request).await.unwrap().vote_granted);
     assert!(!node.is_leadership_confirmed_by(8, vote(term, 7)), "another member may have been elected since");
     node.shutdown().await;

@@ -3,7 +3,7 @@
 //! are untrusted.
 
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use openraft::vote::RaftLeaderId as _;
 
@@ -71,7 +71,7 @@ pub fn encode_append(
 }
 
 fn encode_entry(entry: Entry) -> peer::Entry {
-    let LogEntry { index, term, kind, payload } = to_wal_entry(entry).expect("a membership always serializes");
+    let LogEntry { index, term, kind, payload } = to_wal_entry(entry);
     peer::Entry { term, index, kind: u32::from(kind), payload }
 }
 
@@ -118,23 +118,24 @@ pub fn payload_bytes(request: &peer::AppendRequest) -> usize {
     request.entries.iter().map(|entry| entry.payload.len()).sum()
 }
 
-/// Encodes an AppendEntries response. `watched` is true if this member has watchers.
-pub fn encode_append_response(result: StreamAppendResult<TypeConfig>) -> peer::AppendResponse {
+/// Encodes an AppendEntries response. The protocol has no conflict hints, so the leader finds the
+/// last common entry by binary search.
+pub fn encode_append_response(result: AppendResult<TypeConfig>) -> peer::AppendResponse {
     let response = peer::AppendResponse { watched: true, ..Default::default() };
     match result {
         Ok(matching) => peer::AppendResponse { matching: matching.map(encode_log_id), ..response },
-        Err(StreamAppendError::Conflict(at)) => peer::AppendResponse { conflict: Some(encode_log_id(at)), ..response },
-        Err(StreamAppendError::HigherVote(higher)) => {
-            peer::AppendResponse { higher: Some(encode_vote(&higher)), ..response }
+        Err(AppendError::Conflict { log_id: at, .. }) => {
+            peer::AppendResponse { conflict: Some(encode_log_id(at)), ..response }
         }
+        Err(AppendError::HigherVote(higher)) => peer::AppendResponse { higher: Some(encode_vote(&higher)), ..response },
     }
 }
 
 /// Decodes an AppendEntries response. Fails on an invalid vote.
-pub fn decode_append_response(response: peer::AppendResponse) -> Result<StreamAppendResult<TypeConfig>, Malformed> {
+pub fn decode_append_response(response: peer::AppendResponse) -> Result<AppendResult<TypeConfig>, Malformed> {
     Ok(match (response.conflict, response.higher) {
-        (Some(at), _) => Err(StreamAppendError::Conflict(decode_log_id(at))),
-        (None, higher @ Some(_)) => Err(StreamAppendError::HigherVote(decode_vote(higher)?)),
+        (Some(at), _) => Err(AppendError::Conflict { log_id: decode_log_id(at), hint: None }),
+        (None, higher @ Some(_)) => Err(AppendError::HigherVote(decode_vote(higher)?)),
         (None, None) => Ok(response.matching.map(decode_log_id)),
     })
 }
@@ -149,16 +150,22 @@ pub fn encode_vote_request(
         envelope,
         vote: Some(encode_vote(&request.vote)),
         last: request.last_log_id.map(encode_log_id),
-        leadership_transfer: request.leadership_transfer,
+        leadership_transfer: request.leadership_transfer_from.is_some(),
         pre_vote,
     }
 }
 
 /// Decodes a vote or pre-vote request. Fails on an invalid vote or log ID.
-pub fn decode_vote_request(request: peer::VoteRequest) -> Result<VoteRequest<TypeConfig>, Malformed> {
+///
+/// A request does not name the leader that authorized a transfer, so the leader of `own_vote` is
+/// assumed. That leader's lease is safe from an earlier leader's target, whose term is too low.
+pub fn decode_vote_request(
+    request: peer::VoteRequest,
+    own_vote: Option<Vote>,
+) -> Result<VoteRequest<TypeConfig>, Malformed> {
     check_ids([request.last.map(decode_log_id)])?;
     let mut vote_request = VoteRequest::new(decode_vote(request.vote)?, request.last.map(decode_log_id));
-    vote_request.leadership_transfer = request.leadership_transfer;
+    vote_request.leadership_transfer_from = own_vote.filter(|_| request.leadership_transfer);
     Ok(vote_request)
 }
 
@@ -242,7 +249,7 @@ mod tests {
         assert!(decode_append(request(vec![entry(u64::MAX, 0)])).is_err(), "an index out of range");
         assert!(decode_vote(Some(peer::Ballot { term: u64::MAX, member_id: 2, committed: true })).is_err());
         let last = Some(peer::LogId { term: 1, index: u64::MAX });
-        assert!(decode_vote_request(peer::VoteRequest { vote, last, ..Default::default() }).is_err());
+        assert!(decode_vote_request(peer::VoteRequest { vote, last, ..Default::default() }, None).is_err());
     }
 
     #[test]
@@ -250,8 +257,8 @@ mod tests {
         for result in [
             Ok(None),
             Ok(Some(log_id(2, 5))),
-            Err(StreamAppendError::Conflict(log_id(1, 4))),
-            Err(StreamAppendError::HigherVote(Vote::new(9, 3))),
+            Err(AppendError::Conflict { log_id: log_id(1, 4), hint: None }),
+            Err(AppendError::HigherVote(Vote::new(9, 3))),
         ] {
             assert_eq!(decode_append_response(encode_append_response(result.clone())), Ok(result));
         }

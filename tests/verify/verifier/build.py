@@ -6,7 +6,7 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
-PRODUCT_SOURCES = ("src", "proto", "patches", "build.rs", "Cargo.toml", "Cargo.lock", "rust-toolchain.toml", ".cargo")
+PRODUCT_SOURCES = ("src", "proto", "build.rs", "Cargo.toml", "Cargo.lock", "rust-toolchain.toml", ".cargo")
 VERSION_TIMEOUT_SECONDS = 60
 
 

@@ -137,7 +137,6 @@ fn mutants() -> Vec<Case> {
         mutant("read-index-unconfirmed", &plans::SLEEPING_LEADER, &["revisions", "search"]),
         mutant("vote-not-kept", &plans::KILL_ALL, &["members/went-back", "members/two-leaders", "revisions"]),
         mutant("truncation-not-kept", &plans::OVERRULED, &["liveness/broken: ended by itself"]),
-        mutant("leader-restored", &plans::POWER_CLUSTER, KV),
         mutant("ack-on-receipt", &plans::LOST_LEADER, KV_OR_BROKEN),
         mutant("batch-twice", &plans::PIPELINED, KV),
         mutant("overtaken-batch", &plans::PIPELINED, KV),
@@ -200,8 +199,6 @@ fn mutants() -> Vec<Case> {
             &plans::ROLLED_BACK,
             &["operator/hung", "operator/crashed", "operator/wrong-data"],
         ),
-        // An openraft assertion fails. The panic is logged whether or not the process then exits.
-        mutant("purged-twice", &plans::INSTALL_WATCH, &["liveness/broken: panic", "liveness/broken: ended by itself"]),
         mutant("old-id-votes", &plans::WIPE, &["faults/wipe"]),
         mutant("second-cluster", &plans::WIPE_TWO, &["faults/wipe-two"]),
         mutant("history-unchecked", &plans::SIM_HISTORIES, &["sim/splice"]),

@@ -108,7 +108,7 @@ fn append(wal: &Wal, entries: std::ops::RangeInclusive<u64>) {
 
 fn purge(wal: &Wal, index: u64) {
     let (done, durable) = sync_channel(1);
-    let purged = serde_json::to_vec(&log_id(1, index)).unwrap().into();
+    let purged = crate::persist::raft_format::encode(&log_id(1, index));
     wal.purge(index, purged, Box::new(move |result| done.send(result).unwrap()));
     durable.recv().unwrap().unwrap();
 }
