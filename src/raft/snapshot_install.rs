@@ -60,7 +60,8 @@ impl SnapshotInstaller {
             // entries too, before the snapshot is durable.
             let prev_log_id = snapshot.meta.last_log_id;
             let probe = AppendEntriesRequest { vote, prev_log_id, leader_commit: None, entries: Vec::new() };
-            raft.append_entries(probe).await.map_err(|error| Error::Fatal(error.to_string()))?;
+            // The install itself handles a conflict or a higher vote.
+            let _outcome = raft.append_entries(probe).await.map_err(|error| Error::Fatal(error.to_string()))?;
             let installed = raft.install_full_snapshot(vote, snapshot).await;
             Ok(installed.map_err(|error| Error::Fatal(error.to_string()))?.vote)
         }
