@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 from . import host
 from .slow_disk import SlowDisk
@@ -64,7 +65,7 @@ class Member:
             *self.identity_flags(),
             f"--listen-client-urls=http://{self.endpoint}",
             f"--advertise-client-urls=http://{self.endpoint}",
-            f"--listen-peer-urls=http://127.0.0.1:{self.peer_port}",
+            f"--listen-peer-urls={urlsplit(self.peer_url).scheme}://127.0.0.1:{self.peer_port}",
             f"--quota-backend-bytes={self.quota_bytes}",
             "--log-level=warn",
             *self.flags,

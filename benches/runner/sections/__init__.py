@@ -8,6 +8,7 @@ from . import (
     background,
     catch_up,
     embedded,
+    failover,
     kubernetes,
     large,
     latency,
@@ -30,7 +31,7 @@ REPORT: dict[str, Section] = {
     "cpu": operations.basic,
     "storage": storage.footprint_and_restart,
     "catch-up": catch_up.followers_and_new_members,
-    "failover": latency.failover,
+    "failover": failover.failed_leader,
     "migration": migration.in_place,
 }
 COMMANDS: dict[str, dict[str, Section]] = {

@@ -1,8 +1,7 @@
-"""Latency of three members with delayed links, slow disks and a failed leader."""
+"""Latency of three members with delayed links and slow disks."""
 
-from .. import host
 from ..cluster import form
-from ..results import P50, P99, TIME, Samples
+from ..results import P50, P99, Samples
 from ..trial import Report, Trial
 
 FSYNC_MS, SLOW_FSYNC_MS = 2, 200
@@ -47,11 +46,3 @@ def slow_leader_disk(trial: Trial) -> Samples:
         for clients in (1, 16):
             row = f"{describe('put', clients, LEADER)}, {SLOW_FSYNC_MS} ms fsync on the leader"
             yield P50, row, trial.measure(row, [leader], f"put --clients {clients}")["latency"]["p50"] / 1000
-
-
-def failover(trial: Trial) -> Samples:
-    with trial.members(3) as members:
-        leader, follower, _ = form(members)
-        trial.settle(0.5)
-        seconds = host.timed(leader.kill) + host.timed(follower.await_put)
-        yield TIME, "`kill -9` of the leader to the next acknowledged put", seconds
