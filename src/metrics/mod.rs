@@ -95,6 +95,8 @@ pub struct Server {
     pub is_learner: IntGauge,
     pub leader_changes_seen: IntCounter,
     pub leader_timeouts: IntCounter,
+    /// Elections that this member started ahead of the election timeout.
+    pub fast_elections: IntCounter,
     pub heartbeat_send_failures: IntCounter,
     pub learner_promote_successes: IntCounter,
     /// By `Reason`, which is etcd's error message.
@@ -370,6 +372,10 @@ impl Server {
             leader_timeouts: registrar.counter(
                 "kelson_leader_timeouts_total",
                 "Times that this member's leader went silent or lost its quorum. Excludes planned transfers.",
+            ),
+            fast_elections: registrar.counter(
+                "kelson_fast_elections_total",
+                "Elections that this member started early because its leader refused connections.",
             ),
             heartbeat_send_failures: registrar.counter(
                 "etcd_server_heartbeat_send_failures_total",

@@ -204,6 +204,11 @@ impl Node {
         self.hang_monitor.is_disk_hung(id)
     }
 
+    /// Returns true if an election has begun to replace a leader that was just found down.
+    pub(crate) fn is_failing_over(&self) -> bool {
+        self.tracker.is_failing_over()
+    }
+
     /// Returns true if a transfer has started and its time limit has not passed.
     pub(crate) fn has_recent_transfer(&self) -> bool {
         self.transfer.has_recent_transfer()

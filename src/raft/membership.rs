@@ -281,7 +281,13 @@ impl MembershipChanges {
                 None => Ok(Some(AppliedChange { added: response.added, index: response.index })),
             },
             Err(CallError::NotSent(_)) => Ok(None),
-            Err(CallError::Unknown(_)) => Err(error::Error::Timeout.into()),
+            Err(CallError::Unknown(_)) => {
+                // If the leader has died, its other connections close within moments.
+                self.tracker
+                    .await_leader_change(Duration::from_millis(self.replica.options.heartbeat_interval_ms))
+                    .await;
+                Err(if peer.is_connected() { error::Error::Timeout } else { error::Error::LeaderChanged }.into())
+            }
         }
     }
 

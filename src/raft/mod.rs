@@ -73,6 +73,7 @@ use guards::slow_votes::SlowVotes;
 use leader_transfer::LeaderTransfer;
 use leadership::LeaderTracker;
 use leadership::elections::Elections;
+use leadership::failover::Failover;
 use log_store::LogStore;
 use membership::MembershipChanges;
 use metrics::Meter;
@@ -266,6 +267,7 @@ pub struct Node {
     exit: Arc<Exit>,
     tracker: Arc<LeaderTracker>,
     elections: Arc<Elections>,
+    failover: Failover,
     reads: Arc<Reads>,
     leader_checks: LeaderChecks,
     proposer: Arc<Proposer>,
@@ -368,6 +370,7 @@ impl Node {
         let proposer =
             Arc::new(Proposer::new(&replica, &tracker, &reads, divergence_guard.clone(), batcher, leader_batcher));
         let hang_monitor = Arc::new(HangMonitor::new(&replica, &exit, &tracker));
+        let failover = Failover::new(&replica, &tracker, &hang_monitor);
         let transfer = Arc::new(LeaderTransfer::new(&replica, &tracker, &hang_monitor));
         let membership = MembershipChanges::new(&replica, &tracker, &reads, &hang_monitor, &transfer);
         let rollback_guard = Arc::new(RollbackGuard::new(&replica, &exit, &elections));
@@ -382,6 +385,7 @@ impl Node {
             exit,
             tracker,
             elections,
+            failover,
             reads,
             leader_checks,
             proposer,
@@ -412,6 +416,12 @@ impl Node {
         self.spawn_with(|node| async move { node.slow_votes.run_slow_votes().await });
         self.spawn(self.clone().initialize());
         self.spawn(self.clone().run_leadership());
+        self.spawn_with(|node| async move {
+            // The handshakes may show that this member was rolled back.
+            if node.handshakes.await_startup().await.is_ok() {
+                node.failover.run().await;
+            }
+        });
         self.spawn_with(|node| async move { node.reads.run_read_rounds(read_queue).await });
         self.spawn_with(|node| async move { node.leader_checks.run_leader_checks(check_queue).await });
         self.spawn_with(|node| async move { node.membership.run_promotions().await });

@@ -549,7 +549,7 @@ impl RaftClient {
             return Err(RPCError::Unreachable(unreachable(&"a rolled-back member does not campaign")));
         }
         let request = codec::encode_vote_request(self.peer.envelope(), request, pre_vote);
-        let response = self.peer.call_control(timeout, &request).await.map_err(to_rpc_error)?;
+        let response = self.peer.request_vote(timeout, &request).await.map_err(to_rpc_error)?;
         self.peer.check_term(response.vote.as_ref()).map_err(malformed)?;
         codec::decode_vote_response(response).map_err(malformed)
     }

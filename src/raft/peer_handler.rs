@@ -174,8 +174,7 @@ impl Node {
             tracing::error!(%error, "rejecting a vote request");
             return Err(Error::Fatal(error.to_string()).into());
         }
-        let voted =
-            if pre_vote { self.replica.raft.pre_vote(request).await } else { self.replica.raft.vote(request).await };
+        let voted = self.failover.vote(request, pre_vote).await;
         Ok(codec::encode_vote_response(&voted.map_err(|error| Error::Fatal(error.to_string()))?))
     }
 

@@ -42,6 +42,7 @@ mod embed;
 mod encryption;
 mod etcd_file;
 mod explain;
+mod failover;
 mod first_start;
 mod flags;
 mod former_etcd;

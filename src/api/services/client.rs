@@ -372,7 +372,8 @@ impl ClientServices {
         let version = grpc::validate::client_api_version(request.headers()).map_err(grpc::Error::from)?;
         self.metrics.server.client_requests.count(version, is_streaming);
         let needs_leader = grpc::validate::requires_leader(request.headers());
-        if needs_leader && self.node.leadership().leader.is_none() && !crate::autopilot::is_transferring(&self.node) {
+        let expects_leader = || self.node.is_failing_over() || crate::autopilot::is_transferring(&self.node);
+        if needs_leader && self.node.leadership().leader.is_none() && !expects_leader() {
             return Err(grpc::Error::from(raft::Error::NoLeader).into());
         }
         let started = self.slow_log.clock.now();

@@ -2,6 +2,7 @@
 //! report the leader's messages to it, and the other components read it.
 
 pub mod elections;
+pub mod failover;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,6 +12,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::metrics::RaftServerMetrics;
 use openraft::vote::RaftLeaderId as _;
 use openraft::{Instant as _, ServerState};
+use parking_lot::Mutex;
 use tokio::sync::watch as channel;
 
 use super::replica::Replica;
@@ -59,6 +61,8 @@ pub(super) struct LeaderTracker {
     leader_contact_ms: Arc<AtomicU64>,
     /// Last log index at the time this member was last observed to become the leader.
     leader_start_index: AtomicU64,
+    /// The term of the last leader that `failover` found down, and the clock time of that.
+    leader_down: Mutex<Option<(u64, Duration)>>,
 }
 
 impl LeaderTracker {
@@ -68,6 +72,7 @@ impl LeaderTracker {
             leadership: channel::Sender::new(Leadership::default()),
             leader_contact_ms: Arc::default(),
             leader_start_index: AtomicU64::new(0),
+            leader_down: Mutex::new(None),
         }
     }
 
@@ -143,8 +148,8 @@ impl LeaderTracker {
     /// Counts the loss of leader `lost`, unless it was planned.
     ///
     /// A transfer replaces a leader that was heard from moments ago, whereas an election follows
-    /// an election timeout of silence. This test needs only local state, so it also works after a
-    /// restart and on learners, which receive no transfer request.
+    /// an election timeout of silence or a refused redial. This test needs only local state, so it
+    /// also works after a restart and on learners, which receive no transfer request.
     fn count_leader_timeout(&self, lost: u64, is_raft_leader: bool, membership: &Membership) {
         let has_timed_out = if lost == self.replica.identity.member_id {
             // openraft keeps a leader in that state when it loses its quorum.
@@ -152,11 +157,28 @@ impl LeaderTracker {
         } else {
             // The candidate may have missed the last heartbeat, up to 1/5 of the timeout.
             self.time_since_leader_contact().is_some_and(|silence| silence >= self.replica.election_timeout() * 3 / 4)
+                || self.down_term() == Some(self.leadership().term)
         };
         let remains_voter = membership.get_joint_config().last().is_some_and(|voters| voters.contains(&lost));
         if has_timed_out && remains_voter {
             self.replica.meter().metrics.server.leader_timeouts.inc();
         }
+    }
+
+    /// Records that the leader of `term` has refused a redial.
+    fn record_leader_down(&self, term: u64) {
+        *self.leader_down.lock() = Some((term, self.replica.meter().clock.now()));
+    }
+
+    /// Returns the term of a leader that was found down within the election timeout.
+    fn down_term(&self) -> Option<u64> {
+        let (term, at) = (*self.leader_down.lock())?;
+        (self.replica.meter().since(at) < self.replica.election_timeout()).then_some(term)
+    }
+
+    /// Returns true if an election has begun to replace a leader that was just found down.
+    pub fn is_failing_over(&self) -> bool {
+        self.down_term().is_some_and(|term| term < self.leadership().term)
     }
 
     /// Returns true if a quorum has acknowledged this leader within the election timeout.

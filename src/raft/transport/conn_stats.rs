@@ -1,5 +1,5 @@
-//! Connection and byte counters for each peer, used for metrics and for the health check of
-//! membership changes.
+//! Connection and byte counters for each peer, used for metrics, for the health check of
+//! membership changes, and to detect a dead leader.
 //!
 //! The stream wrapper does not buffer. The HTTP/2 task already coalesces everything queued for a
 //! peer by the time it runs, including a call's headers and message.
@@ -7,11 +7,14 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use crate::base::clock::Clock;
 use crate::metrics::peers::PeerMetrics as Series;
@@ -28,14 +31,29 @@ pub struct ConnStats {
     /// Clock time since which at least one connection has been open, in milliseconds plus one. 0
     /// means disconnected.
     connected_since_ms: AtomicU64,
+    /// The time at which the last connection closed. `None` while one is open.
+    disconnected_at: Mutex<Option<Instant>>,
+    /// Signalled when the last connection closes.
+    disconnected: Arc<Notify>,
+    /// True if the latest dial was refused.
+    pub(super) is_refused: AtomicBool,
     clock: Clock,
     metrics: Arc<Series>,
 }
 
 impl ConnStats {
     /// Creates the counters for peer `id`, initially disconnected.
-    pub fn new(id: u64, clock: Clock, metrics: Arc<Series>) -> Self {
-        Self { id, open_count: AtomicU64::new(0), connected_since_ms: AtomicU64::new(0), clock, metrics }
+    pub fn new(id: u64, clock: Clock, metrics: Arc<Series>, disconnected: Arc<Notify>) -> Self {
+        Self {
+            id,
+            open_count: AtomicU64::new(0),
+            connected_since_ms: AtomicU64::new(0),
+            disconnected_at: Mutex::new(None),
+            disconnected,
+            is_refused: AtomicBool::new(false),
+            clock,
+            metrics,
+        }
     }
 
     /// Returns how long the peer has been continuously connected, or `None` if it is disconnected.
@@ -44,9 +62,15 @@ impl ConnStats {
         Some(self.clock.now().saturating_sub(Duration::from_millis(since)))
     }
 
+    /// Returns the time since the last connection closed, or `None` if one is open or none ever was.
+    pub fn disconnected_for(&self) -> Option<Duration> {
+        self.disconnected_at.lock().map(|at| at.elapsed())
+    }
+
     fn on_open(&self) {
         if self.open_count.fetch_add(1, Ordering::AcqRel) == 0 {
             self.connected_since_ms.store(self.clock.now().as_millis() as u64 + 1, Ordering::Release);
+            *self.disconnected_at.lock() = None;
             tracing::info!("peer-id" = format!("{:x}", self.id), "peer became active");
             self.metrics.active.set(1);
         }
@@ -55,6 +79,8 @@ impl ConnStats {
     fn on_close(&self) {
         if self.open_count.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.connected_since_ms.store(0, Ordering::Release);
+            *self.disconnected_at.lock() = Some(Instant::now());
+            self.disconnected.notify_one();
             tracing::warn!("peer-id" = format!("{:x}", self.id), "peer became inactive (message send to peer failed)");
             self.metrics.active.set(0);
             self.metrics.disconnected.inc();

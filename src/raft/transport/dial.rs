@@ -87,7 +87,7 @@ pub async fn connect_from(source: Option<IpAddr>, url: &Url, timeout: Duration) 
 /// [`connect_from`] for `source`.
 ///
 /// # Errors
-/// Returns the resolver's error, or the last error if all addresses fail.
+/// Returns the resolver's error, or that of an address if all of them fail.
 async fn connect_tcp(source: Option<IpAddr>, host: &str, port: u16, timeout: Duration) -> io::Result<TcpStream> {
     let mut addresses = host_lookup::for_dialing(host, port).await?.into_iter();
     let (mut attempts, mut last_error) = (FuturesUnordered::new(), io::Error::from(io::ErrorKind::NotFound));
@@ -100,6 +100,8 @@ async fn connect_tcp(source: Option<IpAddr>, host: &str, port: u16, timeout: Dur
         tokio::select! {
             Some(connected) = attempts.next() => match connected {
                 Ok(Ok(stream)) => return Ok(stream),
+                // A refusal comes from the host, so it says more than an address without a route.
+                Ok(Err(_)) if is_refusal(&last_error) => {}
                 Ok(Err(error)) => last_error = error,
                 Err(_) => last_error = io::Error::new(io::ErrorKind::TimedOut, "connection timed out"),
             },
@@ -117,7 +119,13 @@ async fn connect_address(source: Option<IpAddr>, address: SocketAddr) -> io::Res
     socket.connect(address).await
 }
 
-/// Dials `urls` in order and returns the first stream that connects, with its URL.
+/// Returns true if a dial failed because nothing listens at the address, or a firewall says so.
+pub(super) fn is_refusal(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::ConnectionRefused
+}
+
+/// Dials `urls` in order and returns the first stream that connects, with its URL. If none does,
+/// the error is a refusal if any of them was refused.
 pub(super) async fn dial_any(dial: &dyn Dial, urls: &[String]) -> io::Result<(Box<dyn Io>, Url)> {
     let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the member has no peer URL");
     for text in urls {
@@ -127,7 +135,10 @@ pub(super) async fn dial_any(dial: &dyn Dial, urls: &[String]) -> io::Result<(Bo
         };
         match result {
             Ok(connected) => return Ok(connected),
-            Err(error) => last_error = io::Error::new(error.kind(), format!("{text}: {error}")),
+            Err(error) => {
+                let kind = if is_refusal(&last_error) { last_error.kind() } else { error.kind() };
+                last_error = io::Error::new(kind, format!("{text}: {error}"));
+            }
         }
     }
     Err(last_error)

@@ -19,6 +19,7 @@ pub mod dial;
 pub mod lineage;
 mod peer;
 pub mod restore_digest;
+mod tie_break;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
@@ -27,7 +28,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::RwLock;
-use tokio::sync::watch as channel;
+use tokio::sync::{Notify, watch as channel};
 use tonic::Code;
 
 use super::Identity;
@@ -36,6 +37,7 @@ use crate::metrics::Metrics;
 use crate::persist::raft_types::{MemberInfo, Membership};
 use crate::proto::peer::{ConfirmRequest, ConfirmResponse, MembersResponse};
 use acks::Acks;
+use tie_break::TieBreak;
 
 pub use conn_stats::Io;
 pub use connection::{CallError, MESSAGE_BYTES_MAX};
@@ -97,6 +99,9 @@ pub struct Peers {
     removal_confirmed: AtomicBool,
     /// Signalled when a peer is added or has restarted.
     peer_added: channel::Sender<()>,
+    /// Signalled when the last connection to a peer closes.
+    pub(super) disconnected: Arc<Notify>,
+    pub(super) tie_break: Arc<TieBreak>,
     acks: Arc<Acks>,
     // Written on membership changes and read once per call.
     peers: RwLock<BTreeMap<u64, Arc<Peer>>>,
@@ -114,6 +119,7 @@ impl Peers {
     ) -> Self {
         Self {
             identity,
+            tie_break: Arc::new(TieBreak::new(dial.election_timeout())),
             dial,
             links,
             metrics,
@@ -122,6 +128,7 @@ impl Peers {
             secrets: RandomState::new(),
             removal_confirmed: AtomicBool::new(false),
             peer_added: channel::Sender::new(()),
+            disconnected: Arc::default(),
             acks: Arc::default(),
             peers: RwLock::default(),
         }

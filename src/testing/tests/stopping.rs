@@ -36,6 +36,20 @@ async fn stopping_leader_transfers_leadership() {
     cluster.shutdown().await;
 }
 
+#[tokio::test]
+async fn first_ranked_follower_does_not_succeed_a_killed_leader_while_its_elections_are_disabled() {
+    let mut cluster = Cluster::builder().timing(50, 50_000).start().await.unwrap();
+    let old = cluster.leader().await;
+    let mut followers = [1, 2].map(|offset| (old + offset) % 3);
+    followers.sort_by_key(|&index| cluster.member(index).id());
+    cluster.member(followers[0]).server().node().disable_elections();
+    put(&cluster, old, "k").await.unwrap();
+    cluster.await_same_state().await;
+    cluster.kill(old).await;
+    assert_eq!(cluster.leader().await, followers[1]);
+    cluster.shutdown().await;
+}
+
 /// openraft sends the transfer request once and then stops heartbeats. Without a retry, a lost
 /// request costs an election timeout.
 #[tokio::test]

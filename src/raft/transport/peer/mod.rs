@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use prometheus::IntCounter;
 use tokio::sync::watch as channel;
+use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::{CallError, Dial, GROUP, Links, Peers, response_timeout};
@@ -27,9 +28,10 @@ use crate::raft::transport::codec::Malformed;
 use crate::raft::transport::conn_stats::{ConnStats, MeteredStream};
 use crate::raft::transport::connection::progress::unless_stalled;
 use crate::raft::transport::connection::{Connection, ResponseStream, UnaryRequest};
-use crate::raft::transport::dial::dial_any;
+use crate::raft::transport::dial::{dial_any, is_refusal};
 use crate::raft::transport::lineage::Lineage;
 use crate::raft::transport::restore_digest::Origin;
+use crate::raft::transport::tie_break::TieBreak;
 
 /// Minimum interval between redials while the peer's address reaches the wrong member.
 const REDIAL_INTERVAL: Duration = Duration::from_secs(1);
@@ -92,6 +94,7 @@ pub struct Peer {
     pub needs_snapshot: AtomicBool,
     /// The acknowledgements of all members.
     pub acks: Arc<Acks>,
+    tie_break: Arc<TieBreak>,
     /// The peer's origin, as of the last handshake.
     origin: Mutex<Option<Origin>>,
     /// The lineage of the process that last responded at the peer's address.
@@ -110,7 +113,7 @@ impl Peer {
         let addresses = Arc::new(Addresses::new(urls.to_vec()));
         let metrics = Arc::new(peers.metrics.peers.peer(peers.identity.member_id, id));
         metrics.known.set(1);
-        let stats = Arc::new(ConnStats::new(id, peers.clock.clone(), metrics.clone()));
+        let stats = Arc::new(ConnStats::new(id, peers.clock.clone(), metrics.clone(), peers.disconnected.clone()));
         let connection =
             || new_connection(peers.dial.clone(), addresses.clone(), Some(stats.clone()), peers.links.clone());
         Self {
@@ -140,6 +143,7 @@ impl Peer {
             heartbeat_ack: channel::Sender::new(None),
             needs_snapshot: AtomicBool::new(false),
             acks: peers.acks.clone(),
+            tie_break: peers.tie_break.clone(),
             origin: Mutex::new(None),
             lineage: Mutex::new(None),
             is_out_of_space: AtomicBool::new(false),
@@ -329,6 +333,21 @@ impl Peer {
         self.stats.connected_for().is_some()
     }
 
+    /// Returns true if the last connection to the peer closed less than `period` ago.
+    pub fn has_disconnected_within(&self, period: Duration) -> bool {
+        self.stats.disconnected_for().is_some_and(|elapsed| elapsed < period)
+    }
+
+    /// Reconnects to a disconnected peer. Returns true if its host refuses the connection, which
+    /// suggests that the process has exited.
+    pub async fn refuses_redial(&self) -> bool {
+        if self.is_connected() || !self.is_outbound_open() {
+            return false;
+        }
+        let opened = tokio::time::timeout(self.response_timeout / 2, self.control.open()).await;
+        matches!(opened, Ok(Err(_))) && self.stats.is_refused.load(Ordering::Relaxed)
+    }
+
     /// Records that the peer has responded.
     pub fn record_response(&self) {
         self.last_response_ms.store(self.clock.now().as_millis() as u64 + 1, Ordering::Relaxed);
@@ -454,6 +473,26 @@ impl Peer {
     ) -> Result<Q::Response, CallError> {
         let response = pin!(self.usable(&self.control).unary_multiplexed(request));
         self.tracked_call(timeout, None, response).await
+    }
+
+    /// Requests a vote or a pre-vote. A pre-vote is subject to `tie_break`.
+    ///
+    /// # Errors
+    /// See [`Peer::call_control`].
+    pub async fn request_vote(
+        &self,
+        timeout: Duration,
+        request: &peer::VoteRequest,
+    ) -> Result<peer::VoteResponse, CallError> {
+        let term = request.vote.map_or(0, |vote| vote.term);
+        if request.pre_vote && !self.tie_break.try_campaign(term, Instant::now()) {
+            return Err(CallError::NotSent("this member has yielded to another candidate".to_owned()));
+        }
+        let mut response = self.call_control(timeout, request).await?;
+        if request.pre_vote && self.tie_break.has_yielded(term, Instant::now()) {
+            response.granted = false;
+        }
+        Ok(response)
     }
 
     /// Makes a call that carries commands, on the entries connection.
@@ -612,7 +651,11 @@ fn new_connection(
         let (dial, urls, stats) = (dial.clone(), addresses.dial_order(), stats.clone());
         let is_quiet = links.as_ref().is_some_and(|links| links.is_quiet.load(Ordering::Relaxed));
         Box::pin(async move {
-            let (io, url) = dial_any(&*dial, &urls).await.map_err(|error| {
+            let dialed = dial_any(&*dial, &urls).await;
+            if let Some(stats) = &stats {
+                stats.is_refused.store(dialed.as_ref().is_err_and(is_refusal), Ordering::Relaxed);
+            }
+            let (io, url) = dialed.map_err(|error| {
                 if !is_quiet {
                     tracing::warn!(%error, "failed to connect to a peer");
                 }
