@@ -78,6 +78,7 @@ impl Cluster {
             connections: Arc::new(Connections::default()),
             clients,
             api: Arc::default(),
+            fast_elections: Arc::default(),
         };
         let plan = &world.plan;
         let mut sim = turmoil::Builder::new()
@@ -241,6 +242,7 @@ impl Cluster {
         let node = self.slots[slot].node.lock().as_ref().map(Arc::downgrade);
         self.slots[slot].clear_process();
         self.sim.crash(host(slot));
+        self.world.connections.set_port_closed(slot, true);
         self.slots[slot].exit_reason.lock().take();
         self.world.monitor.on_member_exit(slot as u32);
         if node.is_some_and(|node| node.strong_count() > 0) {
@@ -259,6 +261,7 @@ impl Cluster {
             self.sim.partition(host(slot), host(other));
         }
         self.end(slot);
+        self.world.connections.set_port_closed(slot, false);
         self.slots[slot].disk.lock().inner.crash(keep, seed);
         self.slots[slot].backend.lock().crash();
         self.set_faults(slot, kelson::internal::storage::fs::Faults::default());
@@ -280,6 +283,7 @@ impl Cluster {
         self.world.monitor.trace.note(format_args!("{slot} is started"));
         self.slots[slot].disk.lock().reset_process_counters();
         self.failures[slot] = (self.slots[slot].disk.lock().failures(), None);
+        self.world.connections.set_port_closed(slot, false);
         self.sim.bounce(host(slot));
     }
 

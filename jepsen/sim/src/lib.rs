@@ -7,6 +7,7 @@ pub mod cluster;
 pub mod determinism;
 pub mod disk;
 pub mod duplicator;
+pub mod fast_elections;
 pub mod invariant;
 pub mod member;
 pub mod monitor;

@@ -23,6 +23,7 @@ use tokio::sync::Notify;
 
 use crate::disk::{SharedBackend, TracedDisk};
 use crate::duplicator::Duplicator;
+use crate::fast_elections::FastElections;
 use crate::monitor::{Monitor, RaftObserver};
 use crate::network::{Connections, SimDial, host, peer_url, peer_urls, serve};
 use crate::plan::{GRACE, Mutant, Plan};
@@ -181,6 +182,8 @@ pub struct World {
     pub clients: Arc<clients::Clients>,
     /// The state of the `api` workload.
     pub api: Arc<Mutex<api::Api>>,
+    /// Counts the fast elections of all processes.
+    pub fast_elections: Arc<FastElections>,
 }
 
 impl World {
@@ -298,6 +301,7 @@ async fn run_until_failure(world: World, slot: &Arc<Slot>) -> Result<String, Box
         startup.start(opened, Some(Arc::new(RaftObserver { node: node_number, monitor: monitor.clone() }))).await?;
     let Started { node, lessor, .. } = &started;
     *slot.node.lock() = Some(node.clone());
+    world.fast_elections.track(node);
     let serving = serve(PeerService::new(node.clone(), lessor.clone()), slot.copies.clone());
     let grace = node.election_timeout();
     let working = work(&world, slot, &started, &startup.config, acknowledged);

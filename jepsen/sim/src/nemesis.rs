@@ -41,6 +41,7 @@ enum Undo {
     Pass(Vec<(usize, usize)>, bool),
     Release(Vec<(usize, usize)>),
     Latency(usize, usize),
+    Accept(usize),
     Disk(usize),
     Sync(usize),
     Start(usize),
@@ -138,6 +139,7 @@ impl Nemesis {
             }
             Undo::Release(pairs) => pairs.into_iter().for_each(|(a, b)| cluster.release(a, b)),
             Undo::Latency(a, b) => cluster.set_latency(a, b, cluster.world.plan.latency_ms.1),
+            Undo::Accept(slot) => cluster.world.connections.accept(slot),
             Undo::Disk(slot) => cluster.set_faults(slot, Faults::default()),
             Undo::Sync(slot) => *cluster.slots[slot].sync_micros.lock() = cluster.world.plan.sync_micros,
             Undo::Reattach => cluster.reattach(),
@@ -168,6 +170,7 @@ impl Nemesis {
             Kind::Partition | Kind::OneWay | Kind::Hold | Kind::Delay | Kind::Loss | Kind::Reset => {
                 self.begin_network(cluster, kind, &running)
             }
+            Kind::Reject => self.begin_reject(cluster, &running),
             Kind::Kill | Kind::PowerCut | Kind::Blackout => Some(self.begin_crash(cluster, kind, &running)),
             Kind::DiskFull | Kind::FailedSync | Kind::SlowDisk => {
                 let slot = *self.rng.pick(&running);
@@ -296,6 +299,26 @@ impl Nemesis {
         }
     }
 
+    /// Makes a live leader look dead to some members. If they are a majority, they elect another
+    /// leader while this one still holds its lease and serves clients.
+    fn begin_reject(&mut self, cluster: &Cluster, running: &[usize]) -> Option<String> {
+        let (leader, _) = cluster.nodes().into_iter().find(|(_, node)| node.is_leader())?;
+        let callers: Vec<usize> =
+            running.iter().copied().filter(|&slot| slot != leader && self.rng.chance(0.7)).collect();
+        if callers.is_empty() {
+            return None;
+        }
+        let is_mutual = self.rng.chance(0.6);
+        for &caller in &callers {
+            cluster.world.connections.reject(caller, leader);
+            if is_mutual {
+                cluster.world.connections.reject(leader, caller);
+            }
+        }
+        self.later(cluster, Undo::Accept(leader));
+        Some(format!("{callers:?} to node {leader}, mutual: {is_mutual}"))
+    }
+
     fn begin_crash(&mut self, cluster: &mut Cluster, kind: Kind, running: &[usize]) -> String {
         let now = cluster.elapsed();
         let keep = *self.rng.pick(&SURVIVAL_FRACTIONS);
@@ -393,6 +416,7 @@ impl Nemesis {
         for slot in 0..cluster.slots.len() {
             cluster.set_faults(slot, Faults::default());
             cluster.slots[slot].copies.close();
+            cluster.world.connections.accept(slot);
             *cluster.slots[slot].sync_micros.lock() = cluster.world.plan.sync_micros;
         }
         for slot in cluster.down() {

@@ -1,7 +1,7 @@
 //! The simulated peer network: kelson's gRPC transport over turmoil's TCP, with connection resets
-//! added.
+//! and refusals added.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::io;
 use std::net::Ipv4Addr;
@@ -38,6 +38,8 @@ pub const PORT: u16 = 2380;
 const WINDOW_BYTES: u32 = 4 << 20;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time that a refused dial takes.
+const REFUSAL_LATENCY: Duration = Duration::from_millis(1);
 
 /// Returns the host name of `slot`.
 pub fn host(slot: usize) -> String {
@@ -59,9 +61,15 @@ pub fn slot_of(host: &str) -> usize {
     host.trim_start_matches('n').parse().unwrap_or(usize::MAX)
 }
 
-/// Tracks open connections so that the nemesis can reset them.
+/// Tracks open connections so that the nemesis can reset them, and decides which dials are refused.
 #[derive(Default)]
-pub struct Connections(Mutex<BTreeMap<u64, Open>>);
+pub struct Connections {
+    open: Mutex<BTreeMap<u64, Open>>,
+    /// The reject rules, as pairs of caller and callee.
+    rejected: Mutex<BTreeSet<(usize, usize)>>,
+    /// The machines that are up without a process. turmoil would leave a dial to them pending.
+    closed_ports: Mutex<BTreeSet<usize>>,
+}
 
 struct Open {
     ends: (usize, usize),
@@ -77,11 +85,39 @@ struct Cut {
 impl Connections {
     /// Resets all connections between two members and returns their number.
     pub fn reset(&self, a: usize, b: usize) -> u64 {
-        let mut open = self.0.lock();
+        self.reset_outgoing(a, b) + self.reset_outgoing(b, a)
+    }
+
+    /// Adds a reject rule: resets the connections that `from` has opened to `to`, and refuses new ones.
+    pub fn reject(&self, from: usize, to: usize) {
+        self.rejected.lock().insert((from, to));
+        self.reset_outgoing(from, to);
+    }
+
+    /// Removes the reject rules to and from `slot`.
+    pub fn accept(&self, slot: usize) {
+        self.rejected.lock().retain(|&(from, to)| from != slot && to != slot);
+    }
+
+    /// Sets whether the machine in `slot` refuses all connections.
+    pub fn set_port_closed(&self, slot: usize, is_closed: bool) {
+        if is_closed {
+            self.closed_ports.lock().insert(slot);
+        } else {
+            self.closed_ports.lock().remove(&slot);
+        }
+    }
+
+    fn refuses(&self, from: usize, to: usize) -> bool {
+        self.closed_ports.lock().contains(&to) || self.rejected.lock().contains(&(from, to))
+    }
+
+    fn reset_outgoing(&self, from: usize, to: usize) -> u64 {
+        let mut open = self.open.lock();
         let mut reset = 0;
         open.retain(|_, wire| {
             let Some(cut) = wire.cut.upgrade() else { return false };
-            if wire.ends != (a, b) && wire.ends != (b, a) {
+            if wire.ends != (from, to) {
                 return true;
             }
             cut.is_cut.store(true, Ordering::SeqCst);
@@ -93,7 +129,7 @@ impl Connections {
     }
 
     fn add(&self, ends: (usize, usize)) -> (u64, Arc<Cut>) {
-        let mut open = self.0.lock();
+        let mut open = self.open.lock();
         let number = open.last_key_value().map_or(0, |(number, _)| number + 1);
         let cut = Arc::new(Cut::default());
         open.insert(number, Open { ends, cut: Arc::downgrade(&cut) });
@@ -115,6 +151,11 @@ impl Dial for SimDial {
     fn dial<'a>(&'a self, url: &'a Url) -> DialFuture<'a> {
         Box::pin(async move {
             let to = slot_of(url.host());
+            if self.connections.refuses(self.slot, to) {
+                self.trace.note(format_args!("{} is refused by {to}", self.slot));
+                tokio::time::sleep(REFUSAL_LATENCY).await;
+                return Err(io::ErrorKind::ConnectionRefused.into());
+            }
             let dialling = TcpStream::connect((url.host(), url.port().unwrap_or(PORT)));
             let dialled =
                 tokio::time::timeout(connect_timeout(self), dialling).await.unwrap_or_else(|late| Err(late.into()));

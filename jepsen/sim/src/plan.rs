@@ -47,6 +47,8 @@ pub enum Kind {
     Duplicate,
     /// Shuts a member down gracefully.
     Stop,
+    /// Resets and refuses the connections of some members to a live leader.
+    Reject,
     /// Restarts a member with an empty disk.
     Wipe,
     /// Kills one member and restarts all others with empty disks. Their disks return later.
@@ -66,7 +68,7 @@ impl Kind {
     pub const SELF_HEAL: [Self; 4] = [Self::Wipe, Self::WipeMajority, Self::Spare, Self::Priority];
 
     /// All other kinds. Append new ones, because plans depend on the order.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 20] = [
         Self::Partition,
         Self::OneWay,
         Self::Hold,
@@ -86,6 +88,7 @@ impl Kind {
         Self::Member,
         Self::Duplicate,
         Self::Stop,
+        Self::Reject,
     ];
 
     /// Returns the name used on the command line.
@@ -110,6 +113,7 @@ impl Kind {
             Self::Member => "member",
             Self::Duplicate => "duplicate",
             Self::Stop => "stop",
+            Self::Reject => "reject",
             Self::Wipe => "wipe",
             Self::WipeMajority => "wipe-majority",
             Self::Spare => "spare",

@@ -79,6 +79,8 @@ pub struct Outcome {
     pub overtaken: u64,
     /// Terms with a leader.
     pub terms: u64,
+    /// Elections that followed a refused redial.
+    pub fast_elections: u64,
     /// Snapshots installed by lagging followers.
     pub installs: u64,
     /// Watch responses.
@@ -153,6 +155,7 @@ pub fn run(plan: Plan, prints: bool) -> (Outcome, Vec<(Duration, String)>) {
         overlapped: counts.overlapped,
         overtaken: counts.overtaken,
         terms: counts.terms,
+        fast_elections: cluster.world.fast_elections.total(),
         installs: counts.installs,
         messages: counts.messages,
         crashes: nemesis.crashes,

@@ -72,6 +72,8 @@ pub struct Summary {
     pub overtaken: u64,
     /// Terms with a leader.
     pub terms: u64,
+    /// Elections that followed a refused redial.
+    pub fast_elections: u64,
     /// Snapshots installed by lagging followers.
     pub installs: u64,
     /// Watch responses.
@@ -106,6 +108,7 @@ impl Summary {
         self.overlapped += outcome.overlapped;
         self.overtaken += outcome.overtaken;
         self.terms += outcome.terms;
+        self.fast_elections += outcome.fast_elections;
         self.installs += outcome.installs;
         self.messages += outcome.messages;
         self.crashes += outcome.crashes;
@@ -141,7 +144,7 @@ impl Summary {
         };
         format!(
             "{} runs, {} repeated identically, {} failed, {} inconclusive; {:.0} s simulated, {:.2} s of CPU per \
-             run; {} operations, {} ok; {details}; faults: {}",
+             run; {} operations, {} ok; {details}; {} fast elections; faults: {}",
             self.runs,
             self.repeated,
             self.failed.len(),
@@ -150,6 +153,7 @@ impl Summary {
             self.cpu_seconds / (self.runs + self.repeated).max(1) as f64,
             self.operations,
             self.answered,
+            self.fast_elections,
             faults.join(", ")
         )
     }

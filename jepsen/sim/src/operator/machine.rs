@@ -22,6 +22,7 @@ use super::schedule::{Difference, Schedule};
 use super::volumes::{FileSystem, WAL_DIR};
 use crate::disk::SharedBackend;
 use crate::duplicator::Duplicator;
+use crate::fast_elections::FastElections;
 use crate::network::{host, peer_url, peer_urls, serve};
 use crate::startup::{DATA_DIR, Environment, SEGMENT_BYTES, Started, Startup};
 
@@ -58,6 +59,7 @@ pub(super) struct Machine {
     pub clock: Clock,
     pub dial: Arc<dyn Dial>,
     pub copies: Arc<Duplicator>,
+    pub fast_elections: FastElections,
     pub rng: Mutex<Rng>,
     pub oracle: Arc<Mutex<Oracle>>,
     /// The machines that the operator wants to add to the cluster. All machines share the list.
@@ -123,6 +125,7 @@ impl Machine {
         self.oracle.lock().note(format!("{} runs as {:x}", self.number, opened.identity.member_id));
         let started = startup.start(opened, None).await?;
         self.state.lock().node = Some(started.node.clone());
+        self.fast_elections.track(&started.node);
         let peer_service = PeerService::new(started.node.clone(), started.lessor.clone());
         tokio::select! {
             biased;

@@ -54,6 +54,7 @@ pub fn run(schedule: &Schedule, prints: bool) -> (Outcome, Vec<(Duration, String
             }
         }
         elapsed += site.elapsed();
+        outcome.fast_elections += site.machines.iter().map(|machine| machine.fast_elections.total()).sum::<u64>();
         let mut oracle = site.oracle.lock();
         outcome.failures.extend(oracle.failures.iter().map(|(name, text)| format!("{name}: {label}: {text}")));
         outcome.operations += oracle.writes;

@@ -32,6 +32,8 @@ pub enum Fault {
     OneSided,
     /// All members stop, and start in random order.
     Reboot,
+    /// The connections to a running member are reset, and refused for a while.
+    Reject,
     /// [`Fault::Returning`] on a majority: one by one, and then all volumes return together. This is
     /// a known violation, so it runs only on request.
     ReturningMajority,
@@ -39,7 +41,7 @@ pub enum Fault {
 
 impl Fault {
     /// The kinds that a seed chooses from by default.
-    pub const DEFAULT: [Self; 10] = [
+    pub const DEFAULT: [Self; 11] = [
         Self::LateMount,
         Self::AllMissing,
         Self::Wipe,
@@ -50,6 +52,7 @@ impl Fault {
         Self::ReusedAddress,
         Self::OneSided,
         Self::Reboot,
+        Self::Reject,
     ];
 
     /// Returns the name used on the command line.
@@ -65,6 +68,7 @@ impl Fault {
             Self::ReusedAddress => "reused-address",
             Self::OneSided => "one-sided",
             Self::Reboot => "reboot",
+            Self::Reject => "reject",
             Self::ReturningMajority => "returning-majority",
         }
     }
@@ -108,6 +112,10 @@ pub(super) enum Action {
     Block { except: usize, outgoing: bool, incoming: bool },
     /// Removes all blocks.
     Unblock,
+    /// Resets and refuses incoming connections.
+    Reject,
+    /// Ends [`Action::Reject`].
+    Accept,
 }
 
 /// An [`Action`] at a time since the start of its phase.
@@ -277,6 +285,12 @@ impl Builder {
             Fault::ReusedAddress => self.reuse_address(victim),
             Fault::OneSided => self.block(),
             Fault::Reboot => self.reboot(),
+            Fault::Reject => {
+                let machine = self.begin_on_any(1)[0];
+                let duration_ms = self.rng.between(50, 1_500);
+                self.push(0, machine, &[Action::Reject]);
+                self.push(duration_ms, machine, &[Action::Accept]);
+            }
             Fault::ReturningMajority => {
                 let machines = self.begin_on_any(members / 2 + 1);
                 for (turn, machine) in machines.iter().enumerate() {

@@ -23,6 +23,7 @@ use super::schedule::{Action, Fault, Mounts, Schedule, Step};
 use super::volumes::{FileSystem, VolumePair};
 use crate::determinism::{self, EPOCH_SECONDS};
 use crate::duplicator::Duplicator;
+use crate::fast_elections::FastElections;
 use crate::network::{Connections, SimDial, host};
 use crate::trace::Trace;
 use crate::writer_thread::WriterThread;
@@ -100,6 +101,7 @@ impl<'a> Site<'a> {
             clock: Clock::simulated(),
             dial: Arc::new(FilteredDial { inner, rules: self.rules.clone(), election_timeout: ELECTION_TIMEOUT }),
             copies: Duplicator::idle(number, self.trace.clone()),
+            fast_elections: FastElections::default(),
             rng: Mutex::new(Rng::new(self.schedule.seed).fork(1000 + number as u64)),
             oracle: self.oracle.clone(),
             to_add: self.to_add.clone(),
@@ -209,6 +211,13 @@ impl<'a> Site<'a> {
                 }
                 self.isolated = (outgoing && self.machines.len() > 3).then_some(number);
             }
+            Action::Reject => {
+                self.oracle.lock().count(fault.name());
+                for other in (0..self.machines.len()).filter(|other| *other != number) {
+                    self.connections.reject(other, number);
+                }
+            }
+            Action::Accept => self.connections.accept(number),
             Action::Unblock => {
                 self.isolated = None;
                 if std::mem::take(&mut *self.rules.lock()).into_values().any(|has_rejected| has_rejected) {
@@ -239,6 +248,7 @@ impl<'a> Site<'a> {
         self.restart_at.remove(&number);
         *self.machines[number].state.lock() = Process::default();
         self.sim.crash(host(number));
+        self.connections.set_port_closed(number, true);
     }
 
     /// Kills the member, and starts it in the next tick.
@@ -266,6 +276,7 @@ impl<'a> Site<'a> {
             machine.clock.set(now, EPOCH_SECONDS * 1000 + now.as_millis() as u64);
         }
         for (number, _) in self.restart_at.extract_if(.., |_, at| *at <= now) {
+            self.connections.set_port_closed(number, false);
             self.sim.bounce(host(number));
         }
         if let Err(error) = self.sim.step() {
