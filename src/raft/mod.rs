@@ -266,6 +266,7 @@ pub struct Node {
     divergence_guard: DivergenceGuard,
     exit: Arc<Exit>,
     tracker: Arc<LeaderTracker>,
+    #[cfg(test)]
     elections: Arc<Elections>,
     failover: Failover,
     reads: Arc<Reads>,
@@ -384,6 +385,7 @@ impl Node {
             divergence_guard,
             exit,
             tracker,
+            #[cfg(test)]
             elections,
             failover,
             reads,

@@ -11,11 +11,11 @@ use crate::maintenance::supervisor::halt_on_failure;
 use crate::persist::flush::flush;
 use crate::state::LeaseChange;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn block_on(test: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async { tokio::time::timeout(PATIENCE, test).await.expect("nothing hangs") });
+    runtime.block_on(async { tokio::time::timeout(TIMEOUT, test).await.expect("nothing hangs") });
 }
 
 /// Starts a node that panics halfway through the revocation of a lease.
