@@ -126,11 +126,6 @@ impl Committer {
     /// # Errors
     /// Fails on an I/O error. The disk then holds this manifest or the previous one.
     pub fn commit(&mut self, dir: &DataFiles, manifest: &Manifest) -> io::Result<()> {
-        let named = manifest.stored.files.iter().map(|file| file.meta.number);
-        debug_assert!(
-            named.eq(manifest.files.iter().map(|file| file.meta().number)),
-            "a manifest holds the files that it names"
-        );
         let _guard = dir.enter()?;
         dir.disk().sync_dir(dir.path())?;
         let addresses = |files: &[Arc<DataFile>]| files.iter().map(Arc::as_ptr).collect::<BTreeSet<_>>();

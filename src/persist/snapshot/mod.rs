@@ -211,6 +211,11 @@ impl Snapshots {
 
     /// Durably makes `manifest` the current snapshot, unless an install has overtaken it.
     pub fn commit(&self, manifest: Arc<Manifest>) -> io::Result<()> {
+        let named = manifest.stored.files.iter().map(|file| file.meta.number);
+        debug_assert!(
+            named.eq(manifest.files.iter().map(|file| file.meta().number)),
+            "a snapshot holds the files that it names"
+        );
         let mut committer = self.0.committer.lock();
         if self.manifest().is_none_or(|current| current.applied_state.log_id <= manifest.applied_state.log_id) {
             committer.commit(self.dir(), &manifest)?;
