@@ -5,7 +5,6 @@
 
 pub mod applier;
 pub mod batcher;
-mod change_logging;
 pub mod cluster_records;
 pub mod error;
 mod exit;

@@ -8,6 +8,8 @@
 //! threads use [`Applier::cluster_members`] and the atomic fields. Only threads that may block take
 //! the `LiveState::applied_state` lock.
 
+mod change_logging;
+
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,8 +18,8 @@ use arc_swap::ArcSwap;
 use openraft::EntryPayload;
 use tokio::sync::Notify;
 
+use self::change_logging::Members;
 use super::batcher::{Batcher, Reply};
-use super::change_logging::{self, Members};
 use super::metrics::Meter;
 use super::quota::Quota;
 use crate::base::{blocking, member_scope};
