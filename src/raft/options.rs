@@ -61,9 +61,9 @@ pub(super) fn raft_config(options: &Options, cluster_id: u64) -> openraft::Confi
         heartbeat_interval: options.heartbeat_interval_ms,
         election_timeout_min: (options.election_timeout_ms * 4 / 10).max(1),
         election_timeout_max,
-        // A leader without a quorum stops sending heartbeats, so that the followers it still
-        // reaches can elect a new leader.
-        quorum_loss_probe_interval: Some(election_timeout_max * 2),
+        // This would also pause replication and cancel snapshots as soon as the lease lapses, so a
+        // brief stall would depose the leader. `leadership` withholds only the heartbeats, and later.
+        quorum_loss_probe_interval: None,
         // Replicate in parallel with the leader's own disk write (Raft thesis, §10.2.1).
         broadcast_submitted_on_append: Some(true),
         // A restarted leader would campaign at once without a pre-vote, and before the startup

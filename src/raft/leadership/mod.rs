@@ -96,14 +96,6 @@ impl LeaderTracker {
         let term = server.vote.leader_id().term();
         let me = self.replica.identity.member_id;
         let is_raft_leader = server.state == ServerState::Leader;
-        // The leader of a single-member cluster needs no heartbeat timer. Its metrics show a new
-        // member before that member is added.
-        let is_only_member = is_raft_leader && server.membership_config.membership().nodes().count() == 1;
-        let config = self.replica.raft.runtime_config();
-        // Every call to a setter wakes Raft.
-        if config.is_tick_enabled() == is_only_member {
-            config.tick(!is_only_member);
-        }
         let before = self.leadership();
         if leader == Some(me) && before.leader != Some(me) {
             // Lease timers restart now. The log may still hold the revocation of a lease that
@@ -139,10 +131,27 @@ impl LeaderTracker {
             self.replica.meter().clock.now(),
             self.replica.election_timeout(),
         );
+        let needs_heartbeats = !is_raft_leader || self.needs_heartbeats(server, reported);
+        let config = self.replica.raft.runtime_config();
+        // Every call to a setter wakes Raft.
+        if config.is_tick_enabled() != needs_heartbeats {
+            config.tick(needs_heartbeats);
+        }
         match leader {
             Some(leader) => is_leading || leader != me,
             None => !is_new,
         }
+    }
+
+    /// Returns false while this leader has no other member, or is [silent](is_silent).
+    fn needs_heartbeats(&self, server: &RaftServerMetrics<TypeConfig>, reported: &ReportedLeader) -> bool {
+        // The metrics show a new member before that member is added.
+        if server.membership_config.nodes().count() == 1 {
+            return false;
+        }
+        let acknowledged = self.replica.raft.data_metrics().borrow_watched().last_quorum_acked;
+        let unacknowledged = acknowledged.map_or_else(|| self.replica.meter().since(reported.since), |at| at.elapsed());
+        self.has_quorum() || !is_silent(unacknowledged, self.replica.election_timeout())
     }
 
     /// Counts the loss of leader `lost`, unless it was planned.
@@ -270,9 +279,23 @@ impl LeaderTracker {
     }
 }
 
+/// Returns true if a leader withholds its heartbeats after `unacknowledged` without a quorum, so
+/// that the followers it still reaches can elect another (Raft thesis, §6.2). The silence outlasts
+/// their timeouts. It alternates with heartbeats, because no other member may be able to win.
+fn is_silent(unacknowledged: Duration, election_timeout: Duration) -> bool {
+    let cycle = election_timeout * 5 / 2;
+    unacknowledged.as_nanos() % cycle.as_nanos() >= election_timeout.as_nanos()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn leader_without_quorum_alternates_heartbeats_and_silence() {
+        let is_silent_after = |millis| is_silent(Duration::from_millis(millis), Duration::from_secs(1));
+        assert_eq!([999, 1000, 2499, 2500, 3499, 3500].map(is_silent_after), [false, true, true, false, false, true]);
+    }
 
     #[test]
     fn leader_is_new_for_one_election_timeout_per_term() {

@@ -164,6 +164,21 @@ async fn leader_completes_own_pending_removal_before_next_change() {
     cluster.shutdown().await;
 }
 
+/// Its heartbeats still arrive, and would keep the followers from campaigning.
+#[tokio::test]
+async fn leader_that_gets_no_responses_is_replaced() {
+    let cluster = Cluster::start(3).await.unwrap();
+    cluster.await_same_state().await;
+    let leader = cluster.leader().await;
+    let followers = [(leader + 1) % 3, (leader + 2) % 3];
+    for follower in followers {
+        cluster.cut(follower, leader);
+    }
+    put(&cluster, cluster.leader_among(&followers).await, "k").await.unwrap();
+    cluster.heal();
+    cluster.shutdown().await;
+}
+
 /// The entry may still be in the next leader's log, so the error must not claim a definite failure.
 #[tokio::test]
 async fn proposal_outcome_is_unknown_after_quorum_loss() {
