@@ -53,7 +53,7 @@ const SIM: Layers = &[
     &["member"],
     &["startup"],
     &["api", "clients", "network"],
-    &["disk", "duplicator", "monitor"],
+    &["disk", "duplicator", "fast_elections", "monitor"],
     &["determinism", "invariant", "plan", "services", "trace", "writer_thread"],
 ];
 

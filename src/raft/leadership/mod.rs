@@ -2,7 +2,6 @@
 //! report the leader's messages to it, and the other components read it.
 
 pub mod elections;
-pub mod failover;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -175,7 +174,7 @@ impl LeaderTracker {
     }
 
     /// Records that the leader of `term` has refused a redial.
-    fn record_leader_down(&self, term: u64) {
+    pub fn record_leader_down(&self, term: u64) {
         *self.leader_down.lock() = Some((term, self.replica.meter().clock.now()));
     }
 

@@ -21,9 +21,9 @@ use openraft::errors::RaftError;
 use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
 use tokio::time::{Instant, sleep};
 
-use super::LeaderTracker;
 use crate::persist::raft_types::{Membership, TypeConfig, Vote};
 use crate::raft::guards::hang_monitor::HangMonitor;
+use crate::raft::leadership::LeaderTracker;
 use crate::raft::reads::is_quorum;
 use crate::raft::replica::Replica;
 use crate::raft::transport::codec;
@@ -36,7 +36,7 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(5);
 const RETRY_BACKOFF_DIVISOR: u32 = 4;
 
 /// Campaigns and votes when the leader is down.
-pub(in crate::raft) struct Failover {
+pub(super) struct Failover {
     replica: Arc<Replica>,
     tracker: Arc<LeaderTracker>,
     hang_monitor: Arc<HangMonitor>,
