@@ -17,6 +17,7 @@ use crate::storage::data_file::DataFiles;
 use crate::storage::etcd_snapshot::FileSummary;
 use crate::storage::fs::Disk;
 use crate::storage::fs::OpenMode;
+use crate::storage::transfer_pace::BACKUP_IDLE_MAX;
 use crate::storage::wal::{self, LogEntry};
 
 /// The rate limit of a base backup, which leaves disk bandwidth for the WAL.
@@ -89,7 +90,7 @@ impl BackupSource {
         let storage = self.storage.clone();
         let mut stream = ExportStream::start(state, move || check_may_continue(&storage))?;
         let bytes = stream.bytes;
-        let progress = self.storage.snapshots.dir().transfer_pace().begin(bytes);
+        let progress = self.storage.snapshots.dir().transfer_pace().begin(bytes, BACKUP_IDLE_MAX);
         let clock = &self.storage.state.clock;
         let mut due_at = clock.now();
         let content = ChunkReader::new(move || {

@@ -15,8 +15,10 @@ use super::disk_space::POLL_INTERVAL;
 
 /// The most polls for which a write waits.
 const DELAY_POLLS_MAX: u32 = 2;
-/// A transfer that has not advanced for this long delays no write.
-const IDLE_MAX: Duration = Duration::from_secs(5);
+/// The time without progress after which a peer counts as stalled.
+pub const PEER_IDLE_MAX: Duration = Duration::from_secs(5);
+/// The same for a backup store, which may take a whole part of an upload at once.
+pub const BACKUP_IDLE_MAX: Duration = Duration::from_secs(60);
 
 /// The outgoing transfers of a member.
 #[derive(Default)]
@@ -35,6 +37,7 @@ struct Transfer {
     bytes: u64,
     sent_bytes: u64,
     idle_for: Duration,
+    idle_max: Duration,
     /// The most writable space that a poll has seen, up to `bytes`.
     space_bytes: u64,
 }
@@ -47,12 +50,12 @@ impl TransferProgress {
 }
 
 impl TransferPace {
-    /// Registers a transfer of `bytes`.
-    pub fn begin(&self, bytes: u64) -> TransferProgress {
+    /// Registers a transfer of `bytes`. After `idle_max` without progress, it delays no write.
+    pub fn begin(&self, bytes: u64, idle_max: Duration) -> TransferProgress {
         let progress = TransferProgress::default();
         let mut transfers = self.transfers.lock();
         transfers.retain(|transfer| transfer.progress.strong_count() > 0);
-        transfers.push(Transfer { progress: Arc::downgrade(&progress.0), bytes, ..Transfer::default() });
+        transfers.push(Transfer { progress: Arc::downgrade(&progress.0), bytes, idle_max, ..Transfer::default() });
         progress
     }
 
@@ -85,7 +88,7 @@ impl Transfer {
         self.idle_for = if sent_bytes > self.sent_bytes { Duration::ZERO } else { self.idle_for + POLL_INTERVAL };
         self.sent_bytes = sent_bytes;
         self.space_bytes = self.space_bytes.max(writable_bytes).min(self.bytes);
-        if self.idle_for >= IDLE_MAX {
+        if self.idle_for >= self.idle_max {
             return 0;
         }
         let remaining = self.bytes.saturating_sub(sent_bytes) as f64 / self.bytes.max(1) as f64;
@@ -105,7 +108,7 @@ mod tests {
     #[test]
     fn writes_get_the_space_as_the_transfer_advances() {
         let pace = TransferPace::default();
-        let progress = pace.begin(1000);
+        let progress = pace.begin(1000, PEER_IDLE_MAX);
         assert_eq!([100, 75, 74].map(|bytes| is_behind_at(&pace, bytes)), [false, false, true]);
         progress.advance(500);
         assert_eq!([50, 49].map(|bytes| is_behind_at(&pace, bytes)), [false, true]);
@@ -114,9 +117,17 @@ mod tests {
     }
 
     #[test]
+    fn backup_paces_writes_during_a_slow_part() {
+        let pace = TransferPace::default();
+        let _progress = pace.begin(1000, BACKUP_IDLE_MAX);
+        assert!(!is_behind_at(&pace, 1000));
+        assert!((0..100).all(|_| is_behind_at(&pace, 10)));
+    }
+
+    #[test]
     fn large_disk_or_stalled_receiver_delays_no_write() {
         let pace = TransferPace::default();
-        let _progress = pace.begin(1000);
+        let _progress = pace.begin(1000, PEER_IDLE_MAX);
         assert_eq!([1 << 40, 1000, 10].map(|bytes| is_behind_at(&pace, bytes)), [false, false, true]);
         assert!((0..100).any(|_| !is_behind_at(&pace, 10)));
     }

@@ -28,7 +28,7 @@ use crate::storage::data_file::{BlockWriter, DataFile, FilePin, invalid, is_data
 use crate::storage::disk_space::{require_free_space, reserve_size_bytes};
 use crate::storage::etcd_snapshot::SnapshotReader;
 use crate::storage::fs::{self, File};
-use crate::storage::transfer_pace::TransferProgress;
+use crate::storage::transfer_pace::{PEER_IDLE_MAX, TransferProgress};
 
 /// The newest format of the stream.
 pub const FORMAT: u32 = 1;
@@ -73,7 +73,11 @@ impl Outgoing {
     }
 
     fn of_parts(manifest: &Manifest, bytes: u64, parts: Box<dyn Iterator<Item = io::Result<Bytes>> + Send>) -> Self {
-        let progress = manifest.files.first().map(|file| file.dir().transfer_pace().begin(bytes)).unwrap_or_default();
+        let progress = manifest
+            .files
+            .first()
+            .map(|file| file.dir().transfer_pace().begin(bytes, PEER_IDLE_MAX))
+            .unwrap_or_default();
         Self { bytes, parts, rest: Bytes::new(), progress }
     }
 }
