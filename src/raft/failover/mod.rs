@@ -22,6 +22,7 @@ use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
 use tokio::time::{Instant, sleep};
 
 use crate::persist::raft_types::{Membership, TypeConfig, Vote};
+use crate::proto::peer::ConfirmRequest;
 use crate::raft::guards::hang_monitor::HangMonitor;
 use crate::raft::leadership::LeaderTracker;
 use crate::raft::reads::is_quorum;
@@ -90,8 +91,9 @@ impl Failover {
                 request.leadership_transfer_from = Some(response.vote);
                 return raft.vote(request).await;
             }
-            // This member may have voted during the redial.
-            response.vote_granted = self.replica.log_store.vote() == Some(response.vote);
+            let is_reachable = self.can_call(candidate.voted_for).await;
+            // This member may have voted in the meantime.
+            response.vote_granted = is_reachable && self.replica.log_store.vote() == Some(response.vote);
         }
         if is_pre_vote && response.vote_granted {
             let outranks_rival =
@@ -112,6 +114,14 @@ impl Failover {
             self.tracker.record_leader_down(vote.leader_id.term);
         }
         is_down
+    }
+
+    /// Returns true if `candidate` responds. Its rank must not favour a member that can open
+    /// connections but accepts none, because no follower could forward to it.
+    async fn can_call(&self, candidate: u64) -> bool {
+        let Some(peer) = self.replica.peers.get(candidate) else { return false };
+        let request = ConfirmRequest { envelope: peer.envelope(), ..ConfirmRequest::default() };
+        peer.call_control(peer.heartbeat_timeout(), &request).await.is_ok()
     }
 
     /// Makes one attempt to succeed `leader`.
@@ -159,7 +169,7 @@ impl Failover {
         for peer in voters.iter().filter_map(|id| self.replica.peers.get(*id)) {
             let request = codec::encode_vote_request(peer.envelope(), request.clone(), true);
             calls.push(async move {
-                let response = peer.request_vote(peer.heartbeat_timeout(), &request).await;
+                let response = peer.request_vote(peer.response_timeout, &request).await;
                 response.is_ok_and(|response| response.granted).then_some(peer.id)
             });
         }

@@ -35,7 +35,7 @@ pub struct ConnStats {
     disconnected_at: Mutex<Option<Instant>>,
     /// Signalled when the last connection closes.
     disconnected: Arc<Notify>,
-    /// True if the latest dial was refused.
+    /// True if the latest dial was refused at some URL, and has not connected at another.
     pub(super) is_refused: AtomicBool,
     clock: Clock,
     metrics: Arc<Series>,

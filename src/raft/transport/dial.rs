@@ -120,13 +120,17 @@ async fn connect_address(source: Option<IpAddr>, address: SocketAddr) -> io::Res
 }
 
 /// Returns true if a dial failed because nothing listens at the address, or a firewall says so.
-pub(super) fn is_refusal(error: &io::Error) -> bool {
+fn is_refusal(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::ConnectionRefused
 }
 
-/// Dials `urls` in order and returns the first stream that connects, with its URL. If none does,
-/// the error is a refusal if any of them was refused.
-pub(super) async fn dial_any(dial: &dyn Dial, urls: &[String]) -> io::Result<(Box<dyn Io>, Url)> {
+/// Dials `urls` in order and returns the first stream that connects, with its URL. Calls `on_refusal`
+/// as soon as a URL is refused, because the next one may take long to fail.
+pub(super) async fn dial_any(
+    dial: &dyn Dial,
+    urls: &[String],
+    on_refusal: impl Fn(),
+) -> io::Result<(Box<dyn Io>, Url)> {
     let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the member has no peer URL");
     for text in urls {
         let result = match Url::parse(text) {
@@ -136,8 +140,10 @@ pub(super) async fn dial_any(dial: &dyn Dial, urls: &[String]) -> io::Result<(Bo
         match result {
             Ok(connected) => return Ok(connected),
             Err(error) => {
-                let kind = if is_refusal(&last_error) { last_error.kind() } else { error.kind() };
-                last_error = io::Error::new(kind, format!("{text}: {error}"));
+                if is_refusal(&error) {
+                    on_refusal();
+                }
+                last_error = io::Error::new(error.kind(), format!("{text}: {error}"));
             }
         }
     }

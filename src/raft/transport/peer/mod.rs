@@ -28,7 +28,7 @@ use crate::raft::transport::codec::Malformed;
 use crate::raft::transport::conn_stats::{ConnStats, MeteredStream};
 use crate::raft::transport::connection::progress::unless_stalled;
 use crate::raft::transport::connection::{Connection, ResponseStream, UnaryRequest};
-use crate::raft::transport::dial::{dial_any, is_refusal};
+use crate::raft::transport::dial::dial_any;
 use crate::raft::transport::lineage::Lineage;
 use crate::raft::transport::restore_digest::Origin;
 use crate::raft::transport::tie_break::TieBreak;
@@ -339,13 +339,13 @@ impl Peer {
     }
 
     /// Reconnects to a disconnected peer. Returns true if its host refuses the connection, which
-    /// suggests that the process has exited.
+    /// suggests that the process has exited. The peer's other URLs get a short time to accept.
     pub async fn refuses_redial(&self) -> bool {
         if self.is_connected() || !self.is_outbound_open() {
             return false;
         }
         let opened = tokio::time::timeout(self.response_timeout / 2, self.control.open()).await;
-        matches!(opened, Ok(Err(_))) && self.stats.is_refused.load(Ordering::Relaxed)
+        !matches!(opened, Ok(Ok(()))) && self.stats.is_refused.load(Ordering::Relaxed)
     }
 
     /// Records that the peer has responded.
@@ -651,16 +651,19 @@ fn new_connection(
         let (dial, urls, stats) = (dial.clone(), addresses.dial_order(), stats.clone());
         let is_quiet = links.as_ref().is_some_and(|links| links.is_quiet.load(Ordering::Relaxed));
         Box::pin(async move {
-            let dialed = dial_any(&*dial, &urls).await;
-            if let Some(stats) = &stats {
-                stats.is_refused.store(dialed.as_ref().is_err_and(is_refusal), Ordering::Relaxed);
-            }
-            let (io, url) = dialed.map_err(|error| {
+            let set_refused = |is_refused: bool| {
+                if let Some(stats) = &stats {
+                    stats.is_refused.store(is_refused, Ordering::Relaxed);
+                }
+            };
+            set_refused(false);
+            let (io, url) = dial_any(&*dial, &urls, || set_refused(true)).await.map_err(|error| {
                 if !is_quiet {
                     tracing::warn!(%error, "failed to connect to a peer");
                 }
                 error.to_string()
             })?;
+            set_refused(false);
             let mut stream = MeteredStream::new(io, stats);
             stream.is_tls = url.is_tls();
             Ok(stream)

@@ -195,3 +195,27 @@ async fn concurrent_secrets_are_verified_in_one_call() {
     assert!(matches!(member.verify_secret(SECRET + 1).await, Ok(false)));
     assert!(member.is_secret_verified(SECRET));
 }
+
+/// Refuses the host `closed`, and never connects to any other.
+struct RefusingDialer;
+
+impl Dial for RefusingDialer {
+    fn dial<'a>(&'a self, url: &'a Url) -> DialFuture<'a> {
+        Box::pin(async move {
+            if url.host() == "closed" {
+                Err(std::io::ErrorKind::ConnectionRefused.into())
+            } else {
+                std::future::pending().await
+            }
+        })
+    }
+}
+
+#[tokio::test]
+async fn silent_url_is_no_refusal_and_hides_no_earlier_one() {
+    for (first, is_refused) in [("http://closed:1", true), ("http://silent:2", false)] {
+        let peer_urls = vec![first.to_owned(), "http://silent:1".to_owned()];
+        let peer = peers(RefusingDialer).get_or_add(2, &MemberInfo { peer_urls, ..MemberInfo::default() });
+        assert_eq!(peer.refuses_redial().await, is_refused);
+    }
+}
