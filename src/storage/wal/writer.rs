@@ -587,8 +587,9 @@ impl Writer {
     }
 
     fn complete(&mut self) {
+        // An idle write completes no request, and may start a segment without syncing it.
         assert!(
-            self.content_end <= self.durable || self.options.unsafe_no_fsync,
+            self.batch.is_empty() || self.content_end <= self.durable || self.options.unsafe_no_fsync,
             "a request completes only when it is durable"
         );
         self.shared.lacks_space.store(false, Ordering::Relaxed);
