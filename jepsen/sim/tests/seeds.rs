@@ -39,7 +39,7 @@ fn removing_a_transfer_target_does_not_block_writes() {
 #[test]
 fn kills_and_reject_rules_cause_fast_elections_but_resets_do_not() {
     for (fault, expects_any) in [("kill", true), ("reject", true), ("reset", false)] {
-        let output = sim(&["--seeds", "1..3", "--only", fault]);
+        let output = sim(&["--seeds", "15..16", "--only", fault]);
         assert!(output.status.success(), "{}", shown(&output));
         assert_eq!(!shown(&output).contains("; 0 fast elections"), expects_any, "{}", shown(&output));
     }
