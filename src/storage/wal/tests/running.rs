@@ -243,6 +243,21 @@ fn idle_wal_writes_the_commit_hint_and_durable_position() {
 }
 
 #[test]
+fn idle_commit_hint_can_start_a_segment() {
+    let disk = new_disk();
+    let (wal, _) = open_with(&disk, WalOptions { idle_delay: Duration::from_millis(1), ..options() }).unwrap();
+    let mut hint = 0;
+    while wal.sizes().segments < 2 {
+        hint += 1;
+        wal.save_committed(format!("{hint:500}").into());
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    append(&wal, vec![entry(0, 1, 10)]).unwrap();
+    drop(wal);
+    assert_eq!(all_entries(&open(&disk).0), [entry(0, 1, 10)]);
+}
+
+#[test]
 fn syncs_are_observed_and_counted() {
     let disk = new_disk();
     let seen = Arc::new(AtomicU64::new(0));
