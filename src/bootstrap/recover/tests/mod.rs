@@ -117,6 +117,7 @@ fn purge(wal: &Wal, index: u64) {
 fn member() -> TestDir {
     let dir = TestDir(tempfile::tempdir().unwrap());
     let storage = dir.open().unwrap();
+    save_self_vote(&storage.wal, 1, 1).unwrap();
     append(&storage.wal, 0..=OLD);
     save(&storage, applied_state(OLD));
     dir
@@ -358,6 +359,7 @@ fn corrupt_file_does_not_fail_the_start_if_redundant() {
 fn simulated_member(is_purged: bool) -> SimDisk {
     let disk = SimDisk::new();
     let storage = open_on(&disk).unwrap();
+    save_self_vote(&storage.wal, 1, 1).unwrap();
     append(&storage.wal, 0..=OLD);
     save(&storage, applied_state(OLD));
     if is_purged {
