@@ -765,8 +765,14 @@ impl MembershipChanges {
         };
         let after = before.iter().copied().filter(|other| *other != id).collect();
         let joint = Membership::new(vec![before, after], nodes).expect("every voter has its node");
-        let payload = openraft::EntryPayload::Blank;
-        self.replica.raft.append_membership(joint, payload, []).await.expect("this member is the leader");
+        let append = || self.replica.raft.append_membership(joint.clone(), Payload::Blank, []);
+        let appended = tokio::time::timeout(self.replica.request_timeout(), async {
+            // On a busy machine, the leader's lease can lapse for a moment.
+            while Self::written_id(append().await).expect("Raft is running").is_none() {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        });
+        appended.await.expect("this member is the leader");
     }
 }
 
