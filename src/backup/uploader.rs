@@ -401,7 +401,8 @@ impl Uploader {
         metrics.set_healthy(self.status.report(true, now).is_ok());
         if let Some((base, progress)) = base.zip(self.progress.as_ref()) {
             metrics.snapshot_time.set(seconds(base.unix_millis));
-            metrics.backed_up_revision.set(progress.revision);
+            // Segments that end before the base backup cannot be restored without an earlier one.
+            metrics.backed_up_revision.set(progress.revision.max(base.revision));
             metrics.backed_up_time.set(seconds(self.pending_marks().first().map_or(now, |mark| mark.unix_millis)));
         }
     }
