@@ -60,6 +60,7 @@ pub struct Host {
 pub(super) struct Memory {
     pub limit_bytes: AtomicU64,
     pub hot_bytes: AtomicU64,
+    pub is_granted: AtomicBool,
     pub is_tight: AtomicBool,
     pub reader_bytes: AtomicU64,
     pub shortage: Notify,
@@ -70,6 +71,7 @@ impl State {
         let memory = Memory {
             limit_bytes: AtomicU64::new(u64::MAX),
             hot_bytes: AtomicU64::new(u64::MAX),
+            is_granted: AtomicBool::new(false),
             is_tight: AtomicBool::new(false),
             reader_bytes: AtomicU64::new(0),
             shortage: Notify::const_new(),

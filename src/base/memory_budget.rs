@@ -49,8 +49,14 @@ pub const INDEX_BACKEND: MemoryBudget = MemoryBudget::new(16, 4 * MIB, 32 * MIB)
 /// Replaces [`INDEX_BACKEND`] when the backend has so many entries that evicting them is slow.
 #[cfg(any(feature = "full", test))]
 pub const LARGE_INDEX_BACKEND: MemoryBudget = MemoryBudget::new(32, 0, 1024 * MIB);
-/// The cache of blocks read from data files, unless [`hot_bytes`] is set.
+/// The cache of blocks read from data files. See [`block_cache_bytes`].
 pub const BLOCK_CACHE: MemoryBudget = MemoryBudget::new(16, MIB, 32 * MIB);
+/// Replaces [`BLOCK_CACHE`] if more than [`SMALL_GRANT_BYTES`] are [granted](set_granted).
+const GRANTED_BLOCK_CACHE: MemoryBudget = MemoryBudget::new(8, MIB, 1024 * MIB);
+/// Up to this limit, the other budgets' minimums leave no room for a larger cache.
+const SMALL_GRANT_BYTES: u64 = 512 * MIB;
+/// The cache of the data files' dictionaries.
+pub const DICTIONARIES: MemoryBudget = MemoryBudget::new(32, MIB, 256 * MIB);
 /// Each cache while memory [is tight](is_tight).
 const TIGHT_CACHE: MemoryBudget = MemoryBudget::new(256, MIB, u64::MAX);
 /// The versions that a hash sorts at a time.
@@ -110,6 +116,22 @@ pub fn set_hot_bytes(bytes: u64) {
 pub fn hot_bytes() -> Option<u64> {
     let bytes = member_scope::with(|scope| scope.memory().hot_bytes.load(Ordering::Relaxed));
     (bytes != 0 && bytes != u64::MAX).then_some(bytes)
+}
+
+/// Records whether the operator or a container has set the limit aside for the current member.
+/// Otherwise other programs may need that memory.
+pub fn set_granted(is_granted: bool) {
+    member_scope::with(|scope| scope.memory().is_granted.store(is_granted, Ordering::Relaxed));
+}
+
+/// Returns the size of the current member's block cache.
+pub fn block_cache_bytes() -> usize {
+    let is_granted = member_scope::with(|scope| scope.memory().is_granted.load(Ordering::Relaxed));
+    match hot_bytes() {
+        Some(bytes) => bytes.min(limit_bytes() / 4) as usize,
+        None if is_granted && limit_bytes() > SMALL_GRANT_BYTES => GRANTED_BLOCK_CACHE.bytes(),
+        None => BLOCK_CACHE.bytes(),
+    }
 }
 
 /// Returns true while the current member is so close to its [`RESERVE`] that its caches must shrink.
@@ -172,7 +194,7 @@ mod tests {
     use super::*;
 
     /// Each budget with its row label in the manual.
-    const DOCUMENTED: [(&str, MemoryBudget); 18] = [
+    const DOCUMENTED: [(&str, MemoryBudget); 19] = [
         ("Reserve (writes are rejected below it)", RESERVE),
         ("Unflushed history", HISTORY),
         ("Unread responses", UNREAD_RESPONSES),
@@ -185,6 +207,7 @@ mod tests {
         ("Backend cache", INDEX_BACKEND),
         ("Backend cache with millions of entries", LARGE_INDEX_BACKEND),
         ("Block cache", BLOCK_CACHE),
+        ("Dictionary cache", DICTIONARIES),
         ("Each cache while memory is tight", TIGHT_CACHE),
         ("Versions that a hash sorts", SORTED_VERSIONS),
         ("Chunks per snapshot download", SNAPSHOT_CHUNKS),
@@ -203,6 +226,21 @@ mod tests {
             let row = format!("| {name} | 1/{} | {small} | {large} | {max} |", budget.divisor);
             assert!(page.contains(&row), "{row}");
         }
+    }
+
+    #[test]
+    fn block_cache_grows_only_with_granted_memory() {
+        let cache_mib = |limit_mib: u64, is_granted, hot_mib: u64| {
+            MemberScope::new(true).enter(|| {
+                set_limit(limit_mib * MIB);
+                set_granted(is_granted);
+                set_hot_bytes(hot_mib * MIB);
+                block_cache_bytes() >> 20
+            })
+        };
+        assert_eq!([256, 2048, 65536].map(|limit| cache_mib(limit, false, 0)), [16, 32, 32]);
+        assert_eq!([256, 2048, 65536].map(|limit| cache_mib(limit, true, 0)), [16, 256, 1024]);
+        assert_eq!([8, 4096].map(|hot| cache_mib(2048, true, hot)), [8, 512]);
     }
 
     #[test]

@@ -856,7 +856,8 @@ const EXTENSIONS: &[Flag] = &[
         "0",
         Kind::Custom(ConfigBuilder::set_hot_bytes),
         "Size of the block cache for data files, capped at a quarter of the memory limit. 0 means a sixteenth of the \
-         memory limit, but at most 32 MiB. Small values also produce smaller data files and are meant for tests.",
+         memory limit, but at most 32 MiB. If --memory-limit or a container grants more than 512 MiB, 0 means an \
+         eighth, but at most 1 GiB. Small values also produce smaller data files and are meant for tests.",
     ),
     Flag::extension(
         "unread-answer-bytes",

@@ -264,7 +264,8 @@ pub struct Config {
     /// nor other members count. The binary compares it with the whole process.
     pub memory_limit_bytes: u64,
     /// Size of the block cache, capped at a quarter of the memory limit. 0 and `u64::MAX` mean a
-    /// sixteenth of the limit, but at most 32 MiB. Kelson extension.
+    /// sixteenth of the limit, but at most 32 MiB. With `memory_limit_bytes` above 512 MiB, they mean
+    /// an eighth, but at most 1 GiB. Kelson extension.
     pub hot_bytes: u64,
     /// Total memory for responses that clients have not read, and likewise for partly received
     /// requests; 0 derives both from the memory limit. Kelson extension.

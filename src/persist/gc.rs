@@ -1,22 +1,42 @@
 //! Garbage collection: replaces adjacent data files with their live records. It also merges small
 //! files and carries out key rotation. The old files are deleted after the next manifest.
 //!
-//! A [`rewrite`] never decompresses, so that it frees space on a nearly full disk. [`decompress`] is
-//! a separate step.
+//! A [`rewrite`] must free space on a nearly full disk. It has two methods:
+//!
+//! | Method | Used for | Effect |
+//! |---|---|---|
+//! | Copy | One large compressed file; the fallback | Keeps the encoding and the dictionary, so it cannot grow |
+//! | Encode again | Merges, format 1, all others | Trains a new dictionary, and is abandoned if it grows |
+//!
+//! A copied dictionary keeps fragments of compacted records, which [`defragment`] erases. That and
+//! [`decompress`] may take more space than they free.
 
 use std::io;
 use std::sync::Arc;
 
 use crate::state::Store;
+use crate::storage::data_file::format::FORMAT;
 use crate::storage::data_file::{DataFile, DataFiles, Writer, is_data_loss};
 
 /// A file is small if its live records are below 1/N of the target size.
 const SMALL_DIVISOR: u64 = 16;
+/// They must also be below 1/N of it before compression.
+const SMALL_RECORDS_DIVISOR: u64 = 4;
 /// This many adjacent small files are merged.
 const SMALL_FILES_MAX: usize = 8;
 /// Garbage may take 1/N of all files. With uniformly random updates, each byte is then rewritten
 /// less than twice.
 const TOTAL_GARBAGE_DIVISOR: u64 = 5;
+/// Records that are encoded again may exceed the estimate of their size by 1/N and a few bytes.
+const SLACK_DIVISOR: u64 = 8;
+const SLACK_BYTES: u64 = 1 << 10;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Collection,
+    Defragmentation,
+    Decompression,
+}
 
 /// The garbage that is worth a rewrite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,8 +57,7 @@ pub fn select<'a>(files: &'a [Arc<DataFile>], dir: &DataFiles, effort: Effort) -
 fn select_intact<'a>(files: &'a [Arc<DataFile>], dir: &DataFiles, effort: Effort) -> Option<&'a [Arc<DataFile>]> {
     let garbage: Vec<u64> = files.iter().map(|file| file.garbage_bytes()).collect();
     let live = |pos: usize| files[pos].bytes() - garbage[pos];
-    let target = dir.file_bytes() as u64;
-    let is_small = |pos: usize| live(pos) < target / SMALL_DIVISOR;
+    let is_small = |pos: usize| is_small(&files[pos], dir);
     let has_excess = garbage.iter().sum::<u64>() * TOTAL_GARBAGE_DIVISOR > files.iter().map(|file| file.bytes()).sum();
     let divisor = match effort {
         Effort::Normal if has_excess => TOTAL_GARBAGE_DIVISOR,
@@ -58,13 +77,30 @@ fn select_intact<'a>(files: &'a [Arc<DataFile>], dir: &DataFiles, effort: Effort
     Some(&files[first..=first + neighbours])
 }
 
+/// Returns true if `file` is worth merging. A file with a dictionary reaches its target size before
+/// compression, so a merge of larger files would leave as many as before.
+fn is_small(file: &DataFile, dir: &DataFiles) -> bool {
+    let target = dir.file_bytes() as u64;
+    file.live_bytes() < target / SMALL_DIVISOR
+        && file.estimate_live_record_bytes() < target / SMALL_RECORDS_DIVISOR
+        && !file.is_unmergeable()
+}
+
 /// Replaces adjacent `files` of `store` with their live records. Blocks.
 ///
 /// # Errors
 /// Fails on an I/O error, which leaves the store unchanged. For a corrupt live record, see
 /// [`DataFile::copy_repaired`].
 pub fn rewrite(store: &Store, files: &[Arc<DataFile>], dir: &Arc<DataFiles>) -> io::Result<()> {
-    replace(store, files, dir, false)
+    replace(store, files, dir, Purpose::Collection)
+}
+
+/// Like [`rewrite`], but leaves no [stale dictionary](DataFile::has_stale_dictionary).
+///
+/// # Errors
+/// See [`rewrite`].
+pub fn defragment(store: &Store, files: &[Arc<DataFile>], dir: &Arc<DataFiles>) -> io::Result<()> {
+    replace(store, files, dir, Purpose::Defragmentation)
 }
 
 /// Like [`rewrite`], for a file that [needs decompression](DataFile::needs_decompression).
@@ -72,33 +108,72 @@ pub fn rewrite(store: &Store, files: &[Arc<DataFile>], dir: &Arc<DataFiles>) -> 
 /// # Errors
 /// See [`rewrite`].
 pub fn decompress(store: &Store, file: &Arc<DataFile>, dir: &Arc<DataFiles>) -> io::Result<()> {
-    replace(store, std::slice::from_ref(file), dir, true)
+    replace(store, std::slice::from_ref(file), dir, Purpose::Decompression)
 }
 
-fn replace(store: &Store, files: &[Arc<DataFile>], dir: &Arc<DataFiles>, decompresses: bool) -> io::Result<()> {
-    let mut writer = Writer::new(dir);
-    for file in files.iter().filter(|file| file.garbage_bytes() < file.bytes()) {
-        let has_lost_records = || file.verify_live().is_err_and(|error| is_data_loss(&error));
-        let was_damaged = file.is_damaged();
-        if was_damaged && has_lost_records() {
-            file.copy_repaired(&mut writer)?;
-        } else if let Err(error) = writer.copy_live(file, decompresses) {
-            // The error may be from the new file.
-            if !was_damaged && is_data_loss(&error) && has_lost_records() {
-                tracing::error!(%error, "a read found a corrupt data file");
-                file.mark_damaged();
-                drop(writer);
-                dir.remove_unused();
-                return replace(store, files, dir, decompresses);
-            }
-            return Err(error);
+fn replace(store: &Store, files: &[Arc<DataFile>], dir: &Arc<DataFiles>, purpose: Purpose) -> io::Result<()> {
+    let sources: Vec<_> = files.iter().map(Arc::as_ref).filter(|file| file.live_record_count() > 0).collect();
+    let intact: Vec<_> = sources.iter().filter(|file| !file.is_damaged()).collect();
+    let rewritten = match rewrite_all(&sources, dir, purpose) {
+        Err(error) if is_data_loss(&error) => {
+            // The error may be from a new file.
+            let Some(damaged) = intact.iter().find(|file| has_lost_records(file)) else { return Err(error) };
+            damaged.report_damage(&error);
+            dir.remove_unused();
+            return replace(store, files, dir, purpose);
         }
-    }
-    let rewritten = writer.finish()?;
+        result => result?,
+    };
     // A block that disagrees with its file's index has failed the copy, and only this thread marks
     // records as dead.
     let live_records = |files: &[Arc<DataFile>]| files.iter().map(|file| file.live_record_count()).sum::<usize>();
     assert_eq!(live_records(&rewritten), live_records(files), "a rewrite keeps every live record");
     store.replace_files(files, rewritten);
     Ok(())
+}
+
+fn has_lost_records(file: &DataFile) -> bool {
+    file.verify_live().is_err_and(|error| is_data_loss(&error))
+}
+
+fn rewrite_all(files: &[&DataFile], dir: &Arc<DataFiles>, purpose: Purpose) -> io::Result<Vec<Arc<DataFile>>> {
+    let is_compressed = files.iter().any(|file| file.meta().is_compressed);
+    let is_large = matches!(files, [file] if file.meta().format() == FORMAT && !is_small(file, dir));
+    let keeps_encoding = is_compressed && (is_large || !dir.compresses());
+    if !keeps_encoding && !files.iter().any(|file| file.is_damaged()) {
+        let live_bytes: u64 = files.iter().map(|file| file.live_bytes()).sum();
+        let bytes: u64 = files.iter().map(|file| file.bytes()).sum();
+        let bytes_max = bytes.min(live_bytes + live_bytes / SLACK_DIVISOR + SLACK_BYTES);
+        match encode_again(files, Writer::new(dir).limited_to(bytes_max)) {
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => dir.remove_unused(),
+            result => return result,
+        }
+    }
+    let mut rewritten = Vec::new();
+    for file in files {
+        rewritten.extend(rewrite_alone(file, dir, purpose)?);
+    }
+    if files.len() > 1 {
+        // Otherwise `select` would return the same files forever.
+        rewritten.iter().for_each(|file| file.mark_unmergeable());
+    }
+    Ok(rewritten)
+}
+
+fn rewrite_alone(file: &DataFile, dir: &Arc<DataFiles>, purpose: Purpose) -> io::Result<Vec<Arc<DataFile>>> {
+    let mut writer = Writer::new(dir);
+    if file.is_damaged() && has_lost_records(file) {
+        file.copy_repaired(&mut writer)?;
+        return writer.finish();
+    }
+    match purpose {
+        Purpose::Decompression => encode_again(&[file], writer),
+        Purpose::Defragmentation if file.has_stale_dictionary() => encode_again(&[file], writer.keeping_compression()),
+        Purpose::Defragmentation | Purpose::Collection => Ok(file.copy_live(dir)?.into_iter().collect()),
+    }
+}
+
+fn encode_again(files: &[&DataFile], mut writer: Writer) -> io::Result<Vec<Arc<DataFile>>> {
+    files.iter().try_for_each(|file| file.write_live(&mut writer))?;
+    writer.finish()
 }

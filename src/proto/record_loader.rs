@@ -18,16 +18,13 @@ const RECORD_COST_BYTES: usize = 384;
 /// Fails if a record is unreadable.
 pub async fn load_records(mut records: Vec<RecordRef>) -> Result<Vec<Record>, Status> {
     let mut bytes = 0;
-    for record in records.iter_mut().filter(|record| record.is_stored()) {
-        // A failed attempt starts readahead, so the reads of the missing records overlap.
-        if let Some(loaded) = record.try_load() {
-            *record = RecordRef::Loaded(loaded);
-        }
-        bytes += RECORD_COST_BYTES + record.size();
-        if bytes >= INLINE_BYTES_MAX {
-            break;
-        }
-    }
+    let last_inline = records.iter().position(|record| {
+        bytes += if record.is_stored() { RECORD_COST_BYTES + record.size() } else { 0 };
+        bytes >= INLINE_BYTES_MAX
+    });
+    let inline = last_inline.map_or(records.len(), |last| last + 1);
+    // A failed attempt starts readahead, so the reads of the missing records overlap.
+    RecordRef::try_load_all(&mut records[..inline]);
     let must_wait = records.iter().any(RecordRef::is_stored);
     let load = move || records.iter().map(RecordRef::load).collect::<io::Result<_>>().ok();
     let loaded = if must_wait { file_reads::read(ReadKind::Records, load).await.ok().flatten() } else { load() };

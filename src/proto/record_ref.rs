@@ -12,6 +12,11 @@ pub trait RecordSource: Send + Sync {
     /// Returns the record of `version` if it can be read without waiting for the disk.
     fn try_read(&self, version: &Version) -> Option<Record>;
 
+    /// Like [`RecordSource::try_read`], for ascending `versions`. Neighbours may share one read.
+    fn try_read_all(&self, versions: &[Version]) -> Vec<Option<Record>> {
+        versions.iter().map(|version| self.try_read(version)).collect()
+    }
+
     /// Returns the record of `version`. Blocks.
     ///
     /// # Errors
@@ -52,6 +57,28 @@ impl RecordRef {
         match self {
             Self::Loaded(record) => Some(record.clone()),
             Self::Stored(source, version) => source.try_read(version),
+        }
+    }
+
+    /// Loads those of `records` that need no wait for the disk, in the order of their files.
+    pub fn try_load_all(records: &mut [Self]) {
+        let mut stored = Vec::new();
+        for (pos, record) in records.iter().enumerate() {
+            if let Self::Stored(source, version) = record {
+                stored.push((pos, source, version));
+            }
+        }
+        stored.sort_unstable_by_key(|(.., version)| version.revision());
+        let mut loaded = Vec::with_capacity(stored.len());
+        for group in stored.chunk_by(|(_, a, _), (_, b, _)| Arc::ptr_eq(a, b)) {
+            let (_, source, _) = group[0];
+            let versions: Vec<_> = group.iter().map(|(.., version)| **version).collect();
+            loaded.extend(group.iter().map(|(pos, ..)| *pos).zip(source.try_read_all(&versions)));
+        }
+        for (pos, record) in loaded {
+            if let Some(record) = record {
+                records[pos] = Self::Loaded(record);
+            }
         }
     }
 

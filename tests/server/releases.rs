@@ -148,7 +148,7 @@ async fn events(http: &mut Http, count: usize) -> Value {
 
 /// Checks that the directory has the current layout, and no old or quarantined state.
 fn assert_converted(data: &Path) {
-    assert_eq!(fs::read_to_string(data.join("member/version")).unwrap().trim(), "2");
+    assert_eq!(fs::read_to_string(data.join("member/version")).unwrap().trim(), "3");
     assert!(data.join("member/state/data/MANIFEST").exists());
     for path in data.join("member/state").read_dir().unwrap().map(|entry| entry.unwrap().path()) {
         assert!(path.is_file() || path.ends_with("data") || path.ends_with("index"), "{}", path.display());

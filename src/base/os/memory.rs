@@ -3,7 +3,7 @@
 
 use rustix::param::page_size;
 
-pub use super::memory_limit::limit_bytes;
+pub use super::memory_limit::{limit_bytes, machine_bytes};
 use super::{is_linux, read_kernel_file};
 
 /// The process's resident set size, by kind.

@@ -16,8 +16,12 @@ const HIERARCHIES: [(&str, &str, &[&str]); 2] = [
 pub fn limit_bytes() -> Option<u64> {
     let cgroups = read_kernel_file("/proc/self/cgroup").unwrap_or_default();
     let limits = limit_files(&cgroups).into_iter().filter_map(|path| read_kernel_file(path)?.trim().parse().ok());
-    let machine = read_kernel_file("/proc/meminfo").and_then(|text| total_bytes(&text)).or_else(physical_bytes);
-    limits.chain(machine).min()
+    limits.chain(machine_bytes()).min()
+}
+
+/// Returns the machine's memory, if it can be read.
+pub fn machine_bytes() -> Option<u64> {
+    read_kernel_file("/proc/meminfo").and_then(|text| total_bytes(&text)).or_else(physical_bytes)
 }
 
 #[expect(unsafe_code, reason = "sysconf has no safe wrapper")]

@@ -46,6 +46,9 @@ impl Limits {
     /// Sets the current member's limit from which the memory budgets are derived.
     fn publish(self) {
         memory_budget::set_limit(self.member_bytes());
+        // The container of an embedded member belongs to its host program.
+        let has_container = !member_scope::is_embedded() && self.system_bytes < os::memory::machine_bytes();
+        memory_budget::set_granted(self.configured_bytes > 0 || has_container);
     }
 }
 

@@ -45,6 +45,10 @@ pub(super) fn drop_dead_files(context: &Context) -> io::Result<u64> {
     Ok(bytes)
 }
 
+fn holds_compacted_data(file: &DataFile) -> bool {
+    file.garbage_bytes() > 0 || file.has_stale_dictionary()
+}
+
 impl Collection {
     /// Extends a running defragmentation to all current files.
     pub fn restart_defragmentation(&mut self) {
@@ -63,14 +67,15 @@ impl Collection {
             file.weigh_records()?;
         }
         let replaced = if let Some(selected) = self.select(context, &files, defragments)? {
-            gc::rewrite(store, selected, context.dir())?;
+            let rewrite = if defragments { gc::defragment } else { gc::rewrite };
+            rewrite(store, selected, context.dir())?;
             selected
         } else if let Some(file) = files.iter().find(|file| file.needs_decompression() && !file.is_damaged())
             && context.disk_space.can_spare(file.bytes() + file.live_record_bytes()?)
         {
             gc::decompress(store, file, context.dir())?;
             std::slice::from_ref(file)
-        } else if defragments && files.iter().any(|file| file.is_damaged() && file.garbage_bytes() > 0) {
+        } else if defragments && files.iter().any(|file| file.is_damaged() && holds_compacted_data(file)) {
             return Err(Unfetched::Unavailable.into());
         } else {
             return Ok(None);
@@ -97,7 +102,10 @@ impl Collection {
         if selected.is_none() && defragments {
             let before = *self.defragment_before.get_or_insert_with(|| dir.next_number());
             let mut older = files.split(|file| file.meta().number >= before);
-            selected = older.find_map(|files| gc::select(files, dir, Effort::Full));
+            let is_stale = |file: &&Arc<DataFile>| file.meta().has_stale_dictionary && !file.is_damaged();
+            selected = older
+                .find_map(|files| gc::select(files, dir, Effort::Full))
+                .or_else(|| files.iter().find(is_stale).map(std::slice::from_ref));
         }
         self.pinned.retain(|pinned| pinned.file.strong_count() > 0);
         let Some((wanted, newest)) = selected.zip(self.pinned.last()) else { return Ok(selected) };

@@ -1,8 +1,11 @@
 //! The bytes of a manifest, and its two copies on the disk.
 //!
 //! ```text
-//! manifest := "kelsonmf"  format:u32le (=1)  StoredManifest  crc32:u32le (of all preceding bytes)
+//! manifest := "kelsonmf"  format:u32le  StoredManifest  crc32:u32le (of all preceding bytes)
 //! ```
+//!
+//! The format is that of the newest data file: 1 or 2. A release that cannot read a file therefore
+//! refuses the manifest, and does not mistake the file for a corrupt one.
 //!
 //! With a key, the file is wrapped as `storage::fs::encrypted` describes. It has a copy because no
 //! data file is usable without it.
@@ -12,13 +15,13 @@ use std::io;
 use bytes::Bytes;
 use prost::Message;
 
+use crate::storage::data_file::format::FORMAT;
 use crate::storage::data_file::{DataFiles, FileMeta, invalid, is_data_loss, with_path};
 use crate::storage::fs::{self, encrypted};
 
 /// The names of the copies, in the order in which they are replaced.
 pub const NAMES: [&str; 2] = ["MANIFEST", "MANIFEST.copy"];
 const MAGIC: &[u8; 8] = b"kelsonmf";
-const FORMAT: u32 = 1;
 
 /// A manifest whose files are not open.
 #[derive(Clone, PartialEq, Message)]
@@ -71,9 +74,14 @@ pub struct Copies {
 }
 
 impl StoredManifest {
+    /// Returns the format that a reader of the manifest and its files must know.
+    pub fn format(&self) -> u32 {
+        if self.files.iter().all(|file| file.meta.format() == 1) { 1 } else { FORMAT }
+    }
+
     /// Returns the unencrypted content of the file.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut bytes = [&MAGIC[..], &FORMAT.to_le_bytes()].concat();
+        let mut bytes = [&MAGIC[..], &self.format().to_le_bytes()].concat();
         self.encode_raw(&mut bytes);
         bytes.extend_from_slice(&crc32fast::hash(&bytes).to_le_bytes());
         bytes
@@ -88,7 +96,7 @@ impl StoredManifest {
         let parts = checked.and_then(|(body, _)| body.strip_prefix(MAGIC)?.split_first_chunk());
         let (format, message) = parts.ok_or_else(|| invalid("checksum mismatch"))?;
         match u32::from_le_bytes(*format) {
-            FORMAT => Ok(Self::decode(message)?),
+            1..=FORMAT => Ok(Self::decode(message)?),
             other => {
                 Err(io::Error::new(io::ErrorKind::Unsupported, format!("unknown format {other}: use a newer kelson")))
             }

@@ -27,7 +27,7 @@ use crate::storage::fs::{Disk, File};
 const APPLIED_STATE_KEY: &[u8] = b"mark";
 const META_KEY: &[u8] = b"state";
 /// The record bytes that an import writes between checks of the free space.
-pub(super) const SPACE_CHECK_BYTES: usize = 1 << 20;
+const SPACE_CHECK_BYTES: usize = 1 << 20;
 
 /// A consistent point-in-time view of the state, to be written as a snapshot.
 pub struct StateView<V = View> {
@@ -194,15 +194,15 @@ fn members(applied_state: &AppliedState, meta: &Meta) -> Vec<etcd_snapshot::Memb
 /// # Errors
 /// Fails if the file is unreadable, its hash does not match, or kelson did not write it.
 pub fn load(disk: &dyn Disk, path: &Path, dir: &Arc<DataFiles>) -> io::Result<LoadedState> {
-    import(&SnapshotReader::open_on(disk, path)?, dir, || Ok(()))?.load()
+    import(&SnapshotReader::open_on(disk, path)?, dir, |_| Ok(()))?.load()
 }
 
 /// Verifies a snapshot file, and copies its records to new files in `dir`. Calls `check_space`
-/// after each `SPACE_CHECK_BYTES`.
+/// after each `SPACE_CHECK_BYTES`, with the most bytes that it may write until the next call.
 pub(super) fn import(
     reader: &SnapshotReader,
     dir: &Arc<DataFiles>,
-    check_space: impl Fn() -> io::Result<()>,
+    check_space: impl Fn(u64) -> io::Result<()>,
 ) -> io::Result<Manifest> {
     reader.verify_hash()?;
     let ((applied_state, meta), mut writer) = (read_kelson_bucket(reader)?, Writer::new(dir));
@@ -211,7 +211,7 @@ pub(super) fn import(
         let (revision, is_tombstone, record) = item?;
         unchecked_bytes += record.size();
         if unchecked_bytes >= SPACE_CHECK_BYTES {
-            check_space()?;
+            check_space((SPACE_CHECK_BYTES + writer.pending_bytes()) as u64)?;
             unchecked_bytes = 0;
         }
         if revision.main <= meta.revision {

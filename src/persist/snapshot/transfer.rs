@@ -1,7 +1,7 @@
 //! Copies a snapshot to another member, as one stream of bytes. Called by `raft`.
 //!
 //! ```text
-//! stream := "kelsontr"  frame(manifest)  frame(one byte per file: 1 if it is sent)  file*  format 1
+//! stream := "kelsontr"  frame(manifest)  frame(one byte per file: 1 if it is sent)  file*
 //!         | a snapshot in etcd's format                       to and from earlier releases
 //! file   := frame(block)+
 //! ```
@@ -23,15 +23,15 @@ use super::{ExportStream, Snapshots, StateView, bbolt};
 use crate::base::memory_budget;
 use crate::config::DiskReserve;
 use crate::persist::manifest::{Manifest, StoredManifest};
-use crate::storage::data_file::format::{Framing, frame_len};
+use crate::storage::data_file::format::{self, Framing, frame_len};
 use crate::storage::data_file::{BlockWriter, DataFile, FilePin, invalid, is_data_loss};
 use crate::storage::disk_space::{require_free_space, reserve_size_bytes};
 use crate::storage::etcd_snapshot::SnapshotReader;
 use crate::storage::fs::{self, File};
 use crate::storage::transfer_pace::{PEER_IDLE_MAX, TransferProgress};
 
-/// The newest format of the stream.
-pub const FORMAT: u32 = 1;
+/// The newest format of the stream. A stream has the format of its manifest.
+pub const FORMAT: u32 = format::FORMAT;
 const MAGIC: &[u8; 8] = b"kelsontr";
 /// The most bytes in a chunk.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -53,7 +53,7 @@ impl Outgoing {
     /// # Errors
     /// Fails if the state cannot be loaded for a peer of an earlier release.
     pub fn new(manifest: &Manifest, format: u32, received: &[u64]) -> io::Result<Self> {
-        if format < FORMAT {
+        if format < manifest.stored.format() {
             let stream = ExportStream::start(StateView::of_manifest(manifest)?, || Ok(()))?;
             return Ok(Self::of_parts(manifest, stream.bytes, Box::new(stream)));
         }
@@ -236,8 +236,10 @@ impl Incoming {
             _ => {
                 let pos = *self.missing.front().ok_or_else(|| invalid("bytes follow the last file"))?;
                 let meta = self.stored.files[pos].meta;
-                let mut writer =
-                    self.writer.take().map_or_else(|| BlockWriter::create(self.snapshots.dir(), |_| meta.salt), Ok)?;
+                let mut writer = self
+                    .writer
+                    .take()
+                    .map_or_else(|| BlockWriter::create(self.snapshots.dir(), meta.format, |_| meta.salt), Ok)?;
                 writer.push(&decode(meta.salt, writer.blocks())?)?;
                 if writer.blocks() < meta.blocks {
                     self.writer = Some(writer);
@@ -285,7 +287,7 @@ impl Incoming {
     /// Fails on an I/O error, or if the stream is truncated or corrupt.
     pub fn finish(mut self) -> io::Result<Arc<Manifest>> {
         // The size of converted files is not known in advance, and they must not take the reserve.
-        let check_space = || match self.snapshots.lacks_space_for(bbolt::SPACE_CHECK_BYTES as u64)? {
+        let check_space = |bytes| match self.snapshots.lacks_space_for(bytes)? {
             Some(_) => Err(io::Error::new(io::ErrorKind::StorageFull, "no space to convert the snapshot")),
             None => Ok(()),
         };

@@ -43,7 +43,7 @@ impl Backend for SharedBackend {
     }
 }
 
-fn start(snapshots: &Snapshots, store: Store) -> (Flusher, Arc<LiveState>) {
+pub(super) fn start(snapshots: &Snapshots, store: Store) -> (Flusher, Arc<LiveState>) {
     start_with(snapshots, store, Index::default(), None)
 }
 

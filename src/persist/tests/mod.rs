@@ -1,5 +1,6 @@
 //! Tests of flushes, garbage collection and manifests, and fixtures for the layers that use them.
 
+mod dictionaries;
 mod flusher;
 mod low_space;
 mod peaks;

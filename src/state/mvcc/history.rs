@@ -60,7 +60,7 @@ impl HistoryReader<'_> {
         let mut next = Revision { main: after.saturating_add(1), sub: 0 };
         let mut last_batch_bytes = 0;
         while let Some(file) = self.view.records.file_from(next).filter(|_| next.main <= up_to) {
-            for (version, record) in file.read_from(next)? {
+            for (version, record) in file.read_cached_from(next)? {
                 if version.main > up_to {
                     return Ok(true);
                 }

@@ -77,7 +77,8 @@ pub use self::takeover::Takeover;
 pub use self::volumes::Volumes;
 
 /// Layout version. Version 1 had snapshot files and a checkpoint; see `persist::upgrade`.
-pub const FORMAT: u32 = 2;
+/// Version 2 had data files of format 1 only, and needs no conversion.
+pub const FORMAT: u32 = 3;
 /// The database of an etcd member.
 pub const ETCD_DB: &str = "member/snap/db";
 /// The WAL of an etcd member without `--wal-dir`.

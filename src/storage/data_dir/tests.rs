@@ -42,7 +42,7 @@ fn new_directory_is_private_and_new_until_committed() {
     }
     initialize(&mut dir);
     for version in ["version", "member/version"] {
-        assert_eq!(fs::read(&RealDisk, &path.join(version)).unwrap(), b"2\n");
+        assert_eq!(fs::read(&RealDisk, &path.join(version)).unwrap(), b"3\n");
     }
     let error = DataDir::open(Arc::new(RealDisk), &path, None).err().unwrap().to_string();
     assert!(error.contains(&format!("{} is in use by another process (pid {})", path.display(), std::process::id())));
@@ -117,8 +117,8 @@ fn newer_or_invalid_version_is_rejected() {
     let disk = SimDisk::new();
     initialize(&mut open(&disk));
     for version in ["/data/version", "/data/member/version"] {
-        put(&disk, version, b"3\n");
-        assert!(open_error(&disk, None).starts_with("/data has format 3, this version reads up to 2"));
+        put(&disk, version, b"4\n");
+        assert!(open_error(&disk, None).starts_with("/data has format 4, this version reads up to 3"));
         put(&disk, version, b"1\n");
     }
     for bad in [&b""[..], b"0", b"one", b"\xff"] {
@@ -260,7 +260,7 @@ fn expect_current_layout(disk: &SimDisk) {
     assert_eq!(dir.ids().unwrap(), Some((1, 7)));
     assert!(dir.unrecorded_etcd().unwrap().is_none());
     let read = |path: &str| fs::read(disk, Path::new(path)).unwrap();
-    assert_eq!((read(SNAPSHOT), read("/data/member/version")), (b"state".to_vec(), b"2\n".to_vec()));
+    assert_eq!((read(SNAPSHOT), read("/data/member/version")), (b"state".to_vec(), b"3\n".to_vec()));
     assert!(read("/data/member/snap/0000000000000001.snap.db") == DATABASE && read("/data/member/snap/db").is_empty());
     assert!(disk.read_dir(Path::new("/wal")).unwrap().iter().any(|name| name.starts_with("wal-of-")));
 }

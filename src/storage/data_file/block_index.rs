@@ -20,6 +20,7 @@ pub(super) struct BlockIndex {
     run_ends: Vec<u32>,
     /// The record blocks, followed by the entry blocks. Each kind covers every record once.
     blocks: Vec<BlockInfo>,
+    /// The number of record blocks, including the two copies of a dictionary.
     pub record_blocks: usize,
 }
 
@@ -112,6 +113,16 @@ impl BlockIndex {
         }
     }
 
+    /// Returns the blocks with the two copies of the dictionary, if the file has one.
+    pub fn dictionary_blocks(&self) -> Option<[usize; 2]> {
+        self.ordinals(0).is_empty().then(|| [0, self.record_blocks - 1])
+    }
+
+    /// Returns the blocks that hold records.
+    pub fn blocks_with_records(&self) -> Range<usize> {
+        self.dictionary_blocks().map_or(0..self.record_blocks, |[first, second]| first + 1..second)
+    }
+
     /// Returns the record block that holds `ordinal`.
     pub fn block_of(&self, ordinal: usize) -> usize {
         self.blocks[..self.record_blocks].partition_point(|block| block.end_ordinal as usize <= ordinal)
@@ -164,7 +175,7 @@ impl BlockIndex {
         let (mut main, mut entries) = (first_main, 0_usize);
         while !rest.is_empty() {
             let (bytes, crc) = (take_varint(rest)?, u32::from_le_bytes(*rest.split_off(..4)?.first_chunk()?));
-            let records = usize::try_from(take_varint(rest)?).ok().filter(|records| *records > 0)?;
+            let records = usize::try_from(take_varint(rest)?).ok()?;
             if index.blocks.len() >= index.record_blocks {
                 entries = entries.checked_add(records)?;
                 index.push_block(bytes, crc, entries)?;
@@ -177,7 +188,9 @@ impl BlockIndex {
             index.push_block(bytes, crc, index.record_count())?;
         }
         index.shrink();
-        (first_main > 0 && entries > 0 && entries == index.record_count()).then_some(index)
+        let has_records = first_main > 0 && entries > 0 && entries == index.record_count();
+        let empty_blocks = (0..index.block_count()).filter(|block| index.ordinals(*block).is_empty());
+        (has_records && empty_blocks.eq(index.dictionary_blocks().into_iter().flatten())).then_some(index)
     }
 }
 

@@ -1,4 +1,4 @@
-//! A bounded cache with CLOCK eviction, for decoded blocks and for open files.
+//! A bounded cache with CLOCK eviction, for blocks, dictionaries and open files.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
@@ -10,8 +10,6 @@ pub(super) struct Cache<K, V> {
     clock: VecDeque<K>,
     weight: usize,
     capacity: usize,
-    /// The part of `capacity` that may be used at present.
-    limit: usize,
 }
 
 struct Slot<V> {
@@ -22,15 +20,19 @@ struct Slot<V> {
 
 impl<K: Copy + Eq + Hash, V: Clone> Cache<K, V> {
     pub fn new(capacity: usize) -> Self {
-        Self { slots: HashMap::new(), clock: VecDeque::new(), weight: 0, capacity, limit: capacity }
+        Self { slots: HashMap::new(), clock: VecDeque::new(), weight: 0, capacity }
     }
 
-    /// Evicts values until their weight is at most `limit`, and keeps it there.
-    pub fn set_limit(&mut self, limit: usize) {
-        self.limit = limit.min(self.capacity);
-        while self.weight > self.limit {
+    /// Evicts values until their weight is at most `capacity`, and keeps it there.
+    pub fn set_capacity(&mut self, capacity: usize) {
+        self.capacity = capacity;
+        while self.weight > capacity {
             self.evict();
         }
+    }
+
+    pub fn capacity(&self) -> usize {
+        self.capacity
     }
 
     pub fn weight(&self) -> usize {
@@ -43,16 +45,18 @@ impl<K: Copy + Eq + Hash, V: Clone> Cache<K, V> {
         Some(slot.value.clone())
     }
 
-    /// Adds a value, unless its key is present or it exceeds the whole capacity.
+    /// Adds or replaces a value, unless it exceeds the whole capacity.
     pub fn insert(&mut self, key: K, value: V, weight: usize) {
-        if weight > self.limit || self.slots.contains_key(&key) {
+        if weight > self.capacity {
             return;
         }
-        while self.weight + weight > self.limit {
+        while self.weight + weight > self.capacity {
             self.evict();
         }
-        self.slots.insert(key, Slot { value, weight, was_used: false });
-        self.clock.push_back(key);
+        match self.slots.insert(key, Slot { value, weight, was_used: false }) {
+            Some(replaced) => self.weight -= replaced.weight,
+            None => self.clock.push_back(key),
+        }
         self.weight += weight;
         debug_assert!(self.weight <= self.capacity, "the cache stays within its capacity");
         debug_assert_eq!(self.clock.len(), self.slots.len(), "the clock holds the keys of the slots");
@@ -95,8 +99,11 @@ mod tests {
         cache.insert(100, 100, 11);
         assert_eq!([1, 99, 100].map(|key| cache.get(key)), [None, Some(99), None]);
         assert_eq!((cache.remove(0), cache.weight()), (Some(0), 6));
-        for (limit, weight) in [(4, 3), (usize::MAX, 9)] {
-            cache.set_limit(limit);
+        cache.insert(99, 0, 1);
+        assert_eq!((cache.get(99), cache.weight()), (Some(0), 4));
+        cache.insert(99, 99, 3);
+        for (capacity, weight) in [(4, 3), (10, 9)] {
+            cache.set_capacity(capacity);
             assert!(cache.weight() <= weight);
             (0..10).for_each(|key| cache.insert(key, key, 3));
             assert_eq!(cache.weight(), weight);

@@ -1,52 +1,66 @@
-//! The bytes of a data file, in format 1. Numbers without a type are varints.
+//! The bytes of a data file, in formats 1 and 2. Numbers without a type are varints.
 //!
 //! ```text
 //! file    := "kelsondf"  format:u32le  frame(WrappedKey, or empty)
-//!            frame(records)+  frame(entries)+  frame(block index)
+//!            frame(dictionary)?  frame(records)+  frame(its copy)?  frame(entries)+  frame(block index)
 //! frame   := length:u32le  body  crc32:u32le (of position and body)
 //! body    := block, encrypted as in `encryption::data_key` if the file has a key
 //! block   := 0 item+                    records, in revision order
-//!          | 1 size zstd(item+)         the same, compressed
+//!          | 1 compressed(item+)        the same, compressed together
 //!          | 2 entry+                   the index entries of the same records
 //!          | 3 count  (length  crc32:u32le  records  revision*)*  (length  crc32:u32le  records)*
+//!          | 4 n  start:u16le{n}  cell{n+1}     records; the first cell starts at 0
+//!          | 5 dictionary               in zstd's format
+//!          | 6 compressed(dictionary)   its copy
 //! item    := main  (sub << 1 | tombstone)  length  record
+//! cell    := main  (sub << 2 | tombstone)  record
+//!          | main  (sub << 2 | 2 | tombstone)  compressed(record)     with the dictionary, if any
+//! compressed(x) := size  zstd(x)
 //! entry   := shared  length  key_suffix  version      see `proto::Version`
 //! revision := (main - previous main)  sub
 //! position := salt:u64le  block_number:u32le          not stored; also the associated data
 //! ```
 //!
 //! The manifest has each file's salt, so a block is valid only in its own file and position. The
-//! block index describes `count` record blocks and then the entry blocks. It does not depend on the
-//! key, so a member can re-encrypt a file block by block. `shared` is the length of the prefix that
-//! a key has in common with the previous key of its block.
+//! block index describes `count` record blocks and then the entry blocks. A dictionary counts as a
+//! record block without records. The index does not depend on the key, so a member can re-encrypt a
+//! file block by block. `shared` is the length of the prefix that a key has in common with the
+//! previous key of its block.
+//!
+//! Format 1 has only blocks 0 to 3. A file of format 2 has blocks 0 and 1 only if garbage collection
+//! has copied them from such a file.
 
-use std::cell::RefCell;
 use std::io;
 
 use bytes::Bytes;
 use prost::encoding::encode_varint;
 
+use crate::base::tunable::Tunable;
 use crate::proto::{Record, Revision, Version, take_varint};
 use crate::storage::encryption::{DataKey, OVERHEAD_BYTES};
-use crate::storage::wal::PAYLOAD_BYTES_MAX;
 
-/// The magic number and the format version.
-pub(super) const PREAMBLE: &[u8; 12] = b"kelsondf\x01\0\0\0";
+/// The format of new files.
+pub const FORMAT: u32 = 2;
+const MAGIC: &[u8; 8] = b"kelsondf";
+/// The size of the magic number and the format version.
+pub(super) const PREAMBLE_BYTES: usize = MAGIC.len() + size_of::<u32>();
 /// The block number in the position of the frame with the key.
 pub(super) const KEY_FRAME: u32 = u32::MAX;
 /// The size of a frame's length field.
 pub const LENGTH_BYTES: usize = 4;
 /// The bytes that a frame adds to its body.
 pub const FRAME_BYTES: usize = LENGTH_BYTES + 4;
-/// A block holds a few small records and at most one large one, which came from a WAL entry.
-const BLOCK_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + (1 << 20);
-/// zstd needs at least four bytes for each 128 KiB.
-const COMPRESSION_RATIO_MAX: usize = 32 << 10;
+/// A block ends with the record or entry that takes it to this size, before compression. Blocks are
+/// small because a list in key order reads and verifies one for each record.
+pub(super) const BLOCK_BYTES: Tunable<usize> = Tunable::small_in_simulation(4 << 10, 128);
 
-pub(super) const RECORDS: u8 = 0;
-pub(super) const COMPRESSED_RECORDS: u8 = 1;
+pub(super) const ITEMS: u8 = 0;
+pub(super) const COMPRESSED_ITEMS: u8 = 1;
 pub(super) const ENTRIES: u8 = 2;
 pub(super) const BLOCK_INDEX: u8 = 3;
+pub(super) const CELLS: u8 = 4;
+pub(super) const DICTIONARY: u8 = 5;
+pub(super) const COMPRESSED_DICTIONARY: u8 = 6;
 
 /// The description of a data file in a manifest. Only `number` differs between members' copies.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -75,12 +89,26 @@ pub struct FileMeta {
     /// The highest main revision.
     #[prost(int64, tag = "8")]
     pub last_revision: i64,
-    /// True if any block is compressed.
+    /// True if anything in the file is compressed.
     #[prost(bool, tag = "9")]
     pub is_compressed: bool,
+    /// The file's format. It is absent for format 1.
+    #[prost(uint32, optional, tag = "10", default = "1")]
+    pub format: Option<u32>,
+    /// The total size of the records before compression, or 0 in format 1.
+    #[prost(uint64, tag = "11")]
+    pub record_bytes: u64,
+    /// True if the dictionary was trained on records that the file no longer has.
+    #[prost(bool, tag = "12")]
+    pub has_stale_dictionary: bool,
 }
 
 impl FileMeta {
+    /// Returns the first bytes of the file.
+    pub(super) fn preamble(&self) -> Vec<u8> {
+        [&MAGIC[..], &self.format().to_le_bytes()].concat()
+    }
+
     /// Returns a number that identifies the file's content on every member.
     pub fn id(&self) -> u64 {
         self.salt ^ u64::from(self.checksum) << 32
@@ -158,7 +186,7 @@ pub fn invalid(reason: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason.into())
 }
 
-/// One record of a block.
+/// One record of a block in format 1, or of a response to a peer.
 pub(super) struct Item<'a> {
     pub revision: Revision,
     pub is_tombstone: bool,
@@ -192,23 +220,6 @@ impl<'a> Item<'a> {
 fn take_bytes<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = usize::try_from(take_varint(input)?).ok()?;
     input.split_off(..len)
-}
-
-/// Returns the items of a record block, or `None` if it is malformed.
-pub(super) fn items_of(block: &Bytes) -> Option<Bytes> {
-    thread_local! {
-        // Creating a context costs more than decompressing a block.
-        static DECOMPRESSOR: RefCell<zstd::bulk::Decompressor<'static>> = RefCell::default();
-    }
-    match block.split_first()? {
-        (&RECORDS, _) => Some(block.slice(1..)),
-        (&COMPRESSED_RECORDS, mut rest) => {
-            let size_max = BLOCK_BYTES_MAX.min(rest.len().saturating_mul(COMPRESSION_RATIO_MAX));
-            let size = usize::try_from(take_varint(&mut rest)?).ok().filter(|size| *size <= size_max)?;
-            DECOMPRESSOR.with_borrow_mut(|decompressor| decompressor.decompress(rest, size)).ok().map(Bytes::from)
-        }
-        _ => None,
-    }
 }
 
 /// Appends an entry to a block whose last key is `previous`.

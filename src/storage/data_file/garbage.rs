@@ -61,7 +61,7 @@ impl Garbage {
 fn weights_of(index: &BlockIndex, sizes: &[u32]) -> Box<[u16]> {
     let mut weights = Vec::with_capacity(sizes.len());
     let mut missed_bytes = 0;
-    for block in 0..index.record_blocks {
+    for block in index.blocks_with_records() {
         let sizes = &sizes[index.ordinals(block)];
         let total: u64 = sizes.iter().copied().map(u64::from).sum();
         let equal_weight = BLOCK_WEIGHT / sizes.len() as u64;
@@ -111,6 +111,20 @@ impl DataFile {
     /// Estimates the size of the file after a rewrite.
     pub fn live_bytes(&self) -> u64 {
         self.bytes() - self.garbage_bytes()
+    }
+
+    /// Estimates the size of the live records before compression.
+    pub fn estimate_live_record_bytes(&self) -> u64 {
+        let blocks = self.index.blocks_with_records();
+        let stored_bytes = self.index.bytes_before(blocks.end) - self.index.bytes_before(blocks.start);
+        let live_bytes = stored_bytes.saturating_sub(self.garbage.lock().bytes);
+        self.record_bytes().saturating_mul(live_bytes) / stored_bytes.max(1)
+    }
+
+    /// Returns the blocks with a record that is not in the bitmap `dead`.
+    pub(super) fn live_blocks(&self, dead: &[u8]) -> impl Iterator<Item = usize> {
+        let is_live = move |number: &usize| self.index.ordinals(*number).any(|ordinal| !is_dead(dead, ordinal));
+        self.index.blocks_with_records().filter(is_live)
     }
 
     /// Returns true if [`DataFile::weigh_records`] may correct [`DataFile::garbage_bytes`].

@@ -7,18 +7,26 @@
 //! the disk may name it. Views, responses and transfers all hold such handles.
 
 mod block_index;
+mod block_writer;
 mod cache;
+mod cached_reads;
+mod compression;
+mod copy;
+mod dictionary;
 mod entry_blocks;
+mod file_builder;
 pub mod format;
 mod garbage;
 pub mod peer_records;
 mod pin;
 mod reader;
 pub mod rebuild;
+mod record_block;
 mod repair;
 mod salvage;
 #[cfg(test)]
 pub(crate) mod tests;
+mod training;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,18 +37,20 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 
+pub use self::block_writer::BlockWriter;
 use self::cache::Cache;
+use self::cached_reads::CachedBlock;
+use self::compression::Dictionary;
 pub use self::entry_blocks::EntryBlocks;
 pub use self::format::{FileMeta, invalid};
 use self::peer_records::RecordPeers;
 pub use self::pin::FilePin;
 pub use self::reader::DataFile;
 pub use self::salvage::Salvaged;
-pub use self::writer::{BlockWriter, Writer, estimate_stored_bytes, tombstone_bytes_max};
+pub use self::writer::{Writer, estimate_stored_bytes, tombstone_bytes_max};
 use super::disk_space::require_free_space;
 use super::encryption::{Cipher, DataKey, random_bytes};
 use super::fs::{Disk, File, OpenMode, RealDisk, SimDisk, parent_of};
@@ -48,11 +58,13 @@ use super::temp_dir::ScratchDir;
 use super::transfer_pace::TransferPace;
 use super::write_gate::WriteGate;
 use crate::base::member_scope::MemberScope;
-use crate::base::memory_budget;
 use crate::base::tunable::Tunable;
+use crate::base::{blocking, memory_budget};
 use crate::proto::keys::WrappedKey;
 
 const CACHE_BYTES_MAX: Tunable<usize> = Tunable::small_in_simulation(usize::MAX, 1 << 10);
+/// Evicting more at once would stall the Raft thread, so another thread frees the whole cache.
+const EVICTED_BYTES_MAX: usize = 32 << 20;
 const OPEN_FILES_MAX: Tunable<usize> = Tunable::small_in_simulation(usize::MAX, 4);
 const FILE_BYTES_MAX: Tunable<u64> = Tunable::small_in_simulation(u64::MAX, 2 << 10);
 const FILE_BYTES_MIN: u64 = 64 << 10;
@@ -68,12 +80,16 @@ pub fn open_files_max(files_max: usize) -> usize {
     (files_max / 8).clamp(16, 4096)
 }
 
+fn block_cache_bytes() -> usize {
+    memory_budget::block_cache_bytes().min(CACHE_BYTES_MAX.get())
+}
+
 /// The settings of a directory of data files.
 #[derive(Clone, Default)]
 pub struct Options {
     /// The member's keys.
     pub cipher: Option<Cipher>,
-    /// Compresses blocks before encrypting them, which reveals how well they compress.
+    /// Compresses records before encrypting them, which reveals how well they compress.
     pub compresses_encrypted: bool,
     /// Shared with the member's other files.
     pub write_gate: Arc<WriteGate>,
@@ -90,8 +106,12 @@ pub struct DataFiles {
     parent: Option<(u64, u64)>,
     file_bytes: usize,
     next_number: AtomicU64,
-    /// The items of record blocks, by file and block number.
-    blocks: Mutex<Cache<(u64, usize), Bytes>>,
+    /// Record blocks, by file and block number.
+    blocks: Mutex<Cache<(u64, usize), CachedBlock>>,
+    /// Apart from the blocks, so that a long list does not evict them.
+    dictionaries: Mutex<Cache<u64, Arc<Dictionary>>>,
+    /// The sum of [`DataFile::decoded_bytes`] over the open files.
+    decoded_bytes: AtomicU64,
     handles: Mutex<Cache<u64, Arc<dyn File>>>,
     /// The files that wait for [`DataFiles::remove_unused`].
     unused: Mutex<Vec<FileMeta>>,
@@ -174,8 +194,7 @@ impl DataFiles {
     }
 
     fn new(disk: Arc<dyn Disk>, path: PathBuf, options: Options) -> Self {
-        let hot_bytes = memory_budget::hot_bytes().map(|bytes| bytes.min(memory_budget::limit_bytes() / 4));
-        let cache_bytes = hot_bytes.map_or(memory_budget::BLOCK_CACHE.bytes(), |bytes| bytes as usize);
+        let hot_bytes = memory_budget::hot_bytes();
         // An unknown capacity only leaves the size uncapped.
         let space = path.ancestors().find_map(|dir| disk.space(dir).ok().flatten());
         let caps = [hot_bytes.map(|bytes| bytes / 2), space.map(|space| space.total_bytes / DISK_CAPACITY_DIVISOR)];
@@ -189,7 +208,9 @@ impl DataFiles {
             parent: None,
             file_bytes: file_bytes.max(FILE_BYTES_MIN).min(FILE_BYTES_MAX.get()) as usize,
             next_number: AtomicU64::new(1),
-            blocks: Mutex::new(Cache::new(cache_bytes.min(CACHE_BYTES_MAX.get()))),
+            blocks: Mutex::new(Cache::new(block_cache_bytes())),
+            dictionaries: Mutex::new(Cache::new(memory_budget::DICTIONARIES.bytes())),
+            decoded_bytes: AtomicU64::new(0),
             handles: Mutex::new(Cache::new(open_files_max(files_max).min(OPEN_FILES_MAX.get()))),
             unused: Mutex::default(),
             transfer_pace: TransferPace::default(),
@@ -246,14 +267,26 @@ impl DataFiles {
         self.file_bytes
     }
 
-    /// Returns the memory that the block cache uses.
+    /// Returns the memory of the cached blocks and dictionaries.
     pub fn cached_bytes(&self) -> u64 {
-        self.blocks.lock().weight() as u64
+        let block_bytes = self.blocks.lock().weight();
+        (block_bytes + self.dictionaries.lock().weight()) as u64
     }
 
-    /// Keeps the block cache within `bytes`, if that is less than its capacity.
+    /// Resizes each cache to its current budget, or to `bytes` if that is less.
     pub fn limit_cache(&self, bytes: usize) {
-        self.blocks.lock().set_limit(bytes);
+        self.dictionaries.lock().set_capacity(bytes.min(memory_budget::DICTIONARIES.bytes()));
+        let capacity = bytes.min(block_cache_bytes());
+        let mut blocks = self.blocks.lock();
+        if blocks.weight().saturating_sub(capacity) > EVICTED_BYTES_MAX {
+            blocking::drop_later(std::mem::replace(&mut *blocks, Cache::new(capacity)));
+        }
+        blocks.set_capacity(capacity);
+    }
+
+    /// Returns true if the block cache can hold every record without compression.
+    fn fits_decoded(&self) -> bool {
+        self.decoded_bytes.load(Ordering::Relaxed) <= self.blocks.lock().capacity() as u64
     }
 
     /// Returns the key for new files.
@@ -316,6 +349,7 @@ impl DataFiles {
         for meta in unused {
             // Closed outside the lock, because that frees the file's space.
             let _handle = self.handles.lock().remove(meta.number);
+            self.dictionaries.lock().remove(meta.number);
             let path = self.path.join(meta.name());
             match self.disk.remove(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {

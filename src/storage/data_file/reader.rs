@@ -12,21 +12,30 @@ use parking_lot::Mutex;
 use prost::Message;
 
 use super::block_index::BlockIndex;
-use super::format::{self, Framing, Item, KEY_FRAME, LENGTH_BYTES, PREAMBLE};
+use super::format::{self, Framing, KEY_FRAME, LENGTH_BYTES, PREAMBLE_BYTES};
 use super::garbage::{Garbage, is_dead};
+use super::record_block::{Cell, RecordBlock};
 use super::{DataFiles, EntryBlocks, FileMeta, SUSPECT, invalid, is_data_loss, with_path};
 use crate::proto::keys::WrappedKey;
-use crate::proto::{Record, RecordSource, Revision, Version};
+use crate::proto::{Record, Revision, Version};
 use crate::storage::encryption::{self, DataKey};
 use crate::storage::fs::is_transient;
 
-/// The memory of a cached block beyond its items.
-pub(super) const CACHE_OVERHEAD_BYTES: usize = 160;
 /// The size of one read of a sequential scan.
 const SCAN_BYTES: u64 = 256 << 10;
 /// A read that lacks a descriptor or memory is retried for ten seconds.
 const RETRIES_MAX: u32 = 200;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// Format 1 does not record the size of its records. This is a typical ratio for it.
+const ASSUMED_COMPRESSION_RATIO: u64 = 4;
+
+/// Says whether a read may wait for the disk. If it may not, it fails instead.
+#[derive(Clone, Copy)]
+pub(super) enum Blocking {
+    Allowed,
+    Forbidden,
+}
 
 /// The frames of a file, without its block index.
 pub(super) struct Frames {
@@ -40,9 +49,9 @@ pub(super) struct Frames {
 impl Frames {
     /// Reads the file's header.
     pub fn open(dir: &Arc<DataFiles>, meta: FileMeta) -> io::Result<Self> {
-        let mut frames = Self { dir: dir.clone(), meta, key: None, start: PREAMBLE.len() as u64 };
+        let mut frames = Self { dir: dir.clone(), meta, key: None, start: PREAMBLE_BYTES as u64 };
         let frame = frames.read_frame_at(frames.start)?;
-        let has_preamble = frames.read(0..frames.start)? == PREAMBLE[..];
+        let has_preamble = frames.read(0..frames.start)? == meta.preamble();
         let corrupt = || frames.corrupt("the header is corrupt or belongs to another file");
         let wrapped = frames.framing().decode(KEY_FRAME, &frame).filter(|_| has_preamble).ok_or_else(corrupt)?;
         if !wrapped.is_empty() {
@@ -92,6 +101,12 @@ impl Frames {
         }
     }
 
+    fn try_read(&self, range: Range<u64>) -> Option<Bytes> {
+        let file = self.dir.handles.lock().get(self.meta.number)?;
+        let mut bytes = vec![0; (range.end - range.start) as usize];
+        file.try_read_at(range.start, &mut bytes).then(|| bytes.into())
+    }
+
     fn end(&self) -> u64 {
         self.start + u64::from(self.meta.block_bytes) + u64::from(self.meta.blocks) * self.framing().overhead()
     }
@@ -122,6 +137,7 @@ pub struct DataFile {
     /// True while a manifest on the disk may name the file.
     is_committed: AtomicBool,
     is_damaged: AtomicBool,
+    is_unmergeable: AtomicBool,
 }
 
 impl DataFile {
@@ -142,13 +158,16 @@ impl DataFile {
             .keys
             .lock()
             .insert(frames.meta.number, (frames.key.as_ref().map_or(0, |key| key.id()), frames.end()));
-        Ok(Arc::new(Self {
+        let file = Self {
             frames,
             index,
             garbage: Mutex::default(),
             is_committed: true.into(),
             is_damaged: false.into(),
-        }))
+            is_unmergeable: false.into(),
+        };
+        file.frames.dir.decoded_bytes.fetch_add(file.decoded_bytes(), Ordering::Relaxed);
+        Ok(Arc::new(file))
     }
 
     /// Returns the file's description for a manifest.
@@ -164,6 +183,15 @@ impl DataFile {
     /// Returns the file's size.
     pub fn bytes(&self) -> u64 {
         self.frames.end()
+    }
+
+    /// Returns the size of all records before compression, which is an estimate for format 1.
+    pub(super) fn record_bytes(&self) -> u64 {
+        match self.meta().record_bytes {
+            0 if self.meta().is_compressed => self.bytes() * ASSUMED_COMPRESSION_RATIO,
+            0 => self.bytes(),
+            bytes => bytes,
+        }
     }
 
     /// Returns the memory that the open file uses.
@@ -238,6 +266,23 @@ impl DataFile {
         self.is_damaged.store(true, Ordering::Release);
     }
 
+    /// Marks the file as damaged because a read failed with `error`, and logs that once.
+    pub fn report_damage(&self, error: &io::Error) {
+        if !self.is_damaged.swap(true, Ordering::AcqRel) {
+            tracing::error!(%error, "a read found a corrupt data file");
+        }
+    }
+
+    /// Records that merging the file with its neighbours would take more space.
+    pub fn mark_unmergeable(&self) {
+        self.is_unmergeable.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns true after [`DataFile::mark_unmergeable`].
+    pub fn is_unmergeable(&self) -> bool {
+        self.is_unmergeable.load(Ordering::Relaxed)
+    }
+
     /// Returns true after [`DataFile::mark_damaged`].
     pub fn is_damaged(&self) -> bool {
         self.is_damaged.load(Ordering::Acquire)
@@ -254,11 +299,11 @@ impl DataFile {
         self.is_committed.store(is_committed, Ordering::Release);
     }
 
-    fn offset(&self, block: usize) -> u64 {
+    pub(super) fn offset(&self, block: usize) -> u64 {
         self.frames.start + self.index.bytes_before(block) + block as u64 * self.frames.framing().overhead()
     }
 
-    fn decode(&self, number: usize, frame: &Bytes) -> io::Result<Bytes> {
+    pub(super) fn decode(&self, number: usize, frame: &Bytes) -> io::Result<Bytes> {
         self.frames.framing().decode(number as u32, frame).ok_or_else(|| self.corrupt_block(number))
     }
 
@@ -266,9 +311,18 @@ impl DataFile {
         self.frames.corrupt(format!("checksum mismatch in the block at byte {}", self.offset(number)))
     }
 
+    /// Reads the frames of adjacent `blocks`.
+    pub(super) fn read_frames(&self, blocks: Range<usize>, blocking: Blocking) -> io::Result<Bytes> {
+        let range = self.offset(blocks.start)..self.offset(blocks.end);
+        match blocking {
+            Blocking::Allowed => self.frames.read(range),
+            Blocking::Forbidden => self.frames.try_read(range).ok_or_else(|| io::ErrorKind::WouldBlock.into()),
+        }
+    }
+
     /// Reads and verifies one block.
     pub fn read_block(&self, number: usize) -> io::Result<Bytes> {
-        self.decode(number, &self.frames.read(self.offset(number)..self.offset(number + 1))?)
+        self.decode(number, &self.read_frames(number..number + 1, Blocking::Allowed)?)
     }
 
     /// Returns some verified blocks from number `first` on, or none after the last one.
@@ -288,21 +342,33 @@ impl DataFile {
         (first..end).map(next).collect()
     }
 
+    /// Returns the cells of `block`, which is record block `number`.
+    pub(super) fn cells<'a>(&self, number: usize, block: &'a RecordBlock) -> io::Result<Vec<Cell<'a>>> {
+        let cells = block.cells().filter(|cells| self.has_revisions(number, cells.iter().map(|cell| cell.revision)));
+        cells.ok_or_else(|| self.corrupt_block(number))
+    }
+
     /// Returns the versions and records in `block`, which is record block `number`.
-    pub(super) fn parse_records(&self, number: usize, block: &Bytes) -> io::Result<Vec<(Version, Record)>> {
-        format::items_of(block)
-            .and_then(|items| Item::iter(&items).map(|item| item.parse()).collect::<Option<Vec<_>>>())
-            .filter(|records| self.has_revisions(number, records.iter().map(|(version, _)| version)))
-            .ok_or_else(|| self.corrupt_block(number))
+    pub(super) fn decode_records(
+        &self,
+        number: usize,
+        block: &Bytes,
+        blocking: Blocking,
+    ) -> io::Result<Vec<(Version, Record)>> {
+        let block = RecordBlock::parse(block).ok_or_else(|| self.corrupt_block(number))?;
+        let cells = self.cells(number, &block)?;
+        let is_compressed = cells.iter().any(|cell| cell.is_compressed);
+        let dictionary = if is_compressed { self.load_dictionary(blocking)? } else { None };
+        cells.iter().map(|cell| cell.decode(dictionary.as_deref()).ok_or_else(|| self.corrupt_block(number))).collect()
     }
 
-    /// Reads and parses record block `number`.
+    /// Reads and decodes record block `number`.
     pub(super) fn read_records(&self, number: usize) -> io::Result<Vec<(Version, Record)>> {
-        self.parse_records(number, &self.read_block(number)?)
+        self.decode_records(number, &self.read_block(number)?, Blocking::Allowed)
     }
 
-    fn has_revisions<'a>(&self, number: usize, versions: impl Iterator<Item = &'a Version>) -> bool {
-        versions.map(Version::revision).eq(self.index.ordinals(number).map(|ordinal| self.index.revision(ordinal)))
+    fn has_revisions(&self, number: usize, revisions: impl Iterator<Item = Revision>) -> bool {
+        revisions.eq(self.index.ordinals(number).map(|ordinal| self.index.revision(ordinal)))
     }
 
     /// Returns the records of one block, starting at the first with at least revision `from`, which
@@ -317,10 +383,8 @@ impl DataFile {
 
     /// Visits every record, live or not, in order.
     pub fn for_each_record(&self, mut visit: impl FnMut(&Version, &Record) -> io::Result<()>) -> io::Result<()> {
-        for number in 0..self.index.record_blocks {
-            self.parse_records(number, &self.read_block(number)?)?
-                .iter()
-                .try_for_each(|(version, record)| visit(version, record))?;
+        for number in self.index.blocks_with_records() {
+            self.read_records(number)?.iter().try_for_each(|(version, record)| visit(version, record))?;
         }
         Ok(())
     }
@@ -376,13 +440,15 @@ impl DataFile {
             Err(error) if is_data_loss(&error) => None,
             block => format::decode_entries(&block?),
         };
-        match entries.filter(|entries| self.has_revisions(number, entries.iter().map(|(_, version)| version))) {
+        match entries
+            .filter(|entries| self.has_revisions(number, entries.iter().map(|(_, version)| version.revision())))
+        {
             Some(entries) => live
                 .extend(ordinals.zip(entries).filter(|(ordinal, _)| !is_dead(dead, *ordinal)).map(|(_, entry)| entry)),
             None => {
                 for ordinal in ordinals.filter(|ordinal| !is_dead(dead, *ordinal)) {
                     let block = self.index.block_of(ordinal);
-                    let records = self.parse_records(block, &self.read_block(block)?)?;
+                    let records = self.read_records(block)?;
                     let (version, record) = &records[ordinal - self.index.ordinals(block).start];
                     live.push((record.key().to_vec(), *version));
                 }
@@ -416,53 +482,9 @@ impl DataFile {
 
     /// Verifies the blocks with live records. If they are intact, a rewrite repairs the file.
     pub fn verify_live(&self) -> io::Result<()> {
-        let dead = self.dead();
-        (0..self.index.record_blocks)
-            .filter(|number| self.index.ordinals(*number).any(|ordinal| !is_dead(&dead, ordinal)))
-            .try_for_each(|number| self.parse_records(number, &self.read_block(number)?).map(drop))
-    }
-
-    /// Returns the record of `version`. `read_frame` supplies the frame of a block that is not cached.
-    fn read_cached(
-        &self,
-        version: &Version,
-        read_frame: impl FnOnce(Range<u64>) -> io::Result<Bytes>,
-    ) -> io::Result<Record> {
-        let ordinal = self.index.find(version.revision()).expect("a flushed version is in its file");
-        let (number, cache) = (self.index.block_of(ordinal), &self.frames.dir.blocks);
-        let cached = cache.lock().get((self.meta().number, number));
-        let items = match cached {
-            Some(items) => items,
-            None => {
-                let block = self.decode(number, &read_frame(self.offset(number)..self.offset(number + 1))?)?;
-                let items = format::items_of(&block).ok_or_else(|| self.corrupt_block(number))?;
-                cache.lock().insert((self.meta().number, number), items.clone(), items.len() + CACHE_OVERHEAD_BYTES);
-                items
-            }
-        };
-        let found = Item::iter(&items).nth(ordinal - self.index.ordinals(number).start).and_then(|item| item.parse());
-        found.filter(|(found, _)| found == version).map(|(_, record)| record).ok_or_else(|| self.corrupt_block(number))
-    }
-}
-
-impl RecordSource for DataFile {
-    fn try_read(&self, version: &Version) -> Option<Record> {
-        let read_frame = |range: Range<u64>| {
-            let file = self.frames.dir.handles.lock().get(self.meta().number).ok_or(io::ErrorKind::WouldBlock)?;
-            let mut frame = vec![0; (range.end - range.start) as usize];
-            if file.try_read_at(range.start, &mut frame) {
-                Ok(frame.into())
-            } else {
-                Err(io::ErrorKind::WouldBlock.into())
-            }
-        };
-        // The blocking read that follows reports any corruption.
-        self.read_cached(version, read_frame).ok()
-    }
-
-    fn read(&self, version: &Version) -> io::Result<Record> {
-        self.retry(|| self.read_cached(version, |range| self.frames.read(range)))
-            .or_else(|error| self.read_version_from_peers(version, error))
+        // The cache may hold a dictionary that the disk has lost.
+        self.read_dictionary(Blocking::Allowed)?;
+        self.live_blocks(&self.dead()).try_for_each(|number| self.read_records(number).map(drop))
     }
 }
 
@@ -474,6 +496,7 @@ impl fmt::Debug for DataFile {
 
 impl Drop for DataFile {
     fn drop(&mut self) {
+        self.frames.dir.decoded_bytes.fetch_sub(self.decoded_bytes(), Ordering::Relaxed);
         if !*self.is_committed.get_mut() {
             self.frames.dir.unused.lock().push(self.frames.meta);
         }

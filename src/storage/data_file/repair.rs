@@ -13,10 +13,9 @@
 use std::io;
 use std::time::Duration;
 
-use super::format::Item;
+use super::cached_reads::CachedBlock;
 use super::garbage::is_dead;
 use super::peer_records::{Fetched, RecordRun, Unfetched, WANTED_MAX, range_of};
-use super::reader::CACHE_OVERHEAD_BYTES;
 use super::salvage::unless_lost;
 use super::{DataFile, Writer, is_data_loss};
 use crate::proto::{Record, Revision, Version};
@@ -48,10 +47,7 @@ impl DataFile {
         if !is_data_loss(&error) {
             return Err(self.give_up(error));
         }
-        if !self.is_damaged() {
-            tracing::error!(%error, "a read found a corrupt data file");
-            self.mark_damaged();
-        }
+        self.report_damage(&error);
         let end = self.index.ordinals(self.index.block_of(ordinal)).end;
         let wanted: Vec<_> = (ordinal..end).map(|ordinal| self.index.revision(ordinal)).collect();
         for _ in 0..READ_ATTEMPTS {
@@ -73,24 +69,14 @@ impl DataFile {
     /// using this file after its repair.
     pub(super) fn read_version_from_peers(&self, version: &Version, error: io::Error) -> io::Result<Record> {
         let ordinal = self.index.find(version.revision()).expect("a flushed version is in its file");
-        let cache = &self.frames.dir.blocks;
         // No block has such a number.
-        let cache_key = |ordinal: usize| (self.meta().number, self.index.block_count() + ordinal);
-        let cached = cache.lock().get(cache_key(ordinal));
-        let (found, record) = match cached.and_then(|item| Item::iter(&item).next()?.parse()) {
-            Some(found) => found,
-            None => {
+        let cache_key = |ordinal: usize| self.index.block_count() + ordinal;
+        let (found, record) = match self.cached(cache_key(ordinal)) {
+            Some(CachedBlock::Decoded(records)) => records[0].clone(),
+            Some(CachedBlock::Stored(_)) | None => {
                 let mut records = self.read_from_peers(ordinal, error)?;
-                for (ordinal, (version, record)) in (ordinal..).zip(&records) {
-                    let mut item = Vec::new();
-                    Item {
-                        revision: version.revision(),
-                        is_tombstone: version.is_tombstone,
-                        record: record.as_bytes(),
-                    }
-                    .encode(&mut item);
-                    let weight = item.capacity() + CACHE_OVERHEAD_BYTES;
-                    cache.lock().insert(cache_key(ordinal), item.into(), weight);
+                for (ordinal, record) in (ordinal..).zip(&records) {
+                    self.cache(cache_key(ordinal), CachedBlock::Decoded([record.clone()].into()));
                 }
                 records.swap_remove(0)
             }
@@ -104,12 +90,10 @@ impl DataFile {
     /// Fails on an I/O error, or with [`Unfetched`] if the repair is postponed.
     pub fn copy_repaired(&self, writer: &mut Writer) -> io::Result<()> {
         let dead = self.dead();
-        let blocks = || {
-            let blocks = (0..self.index.record_blocks).map(|number| (number, self.live_revisions(number, &dead)));
-            blocks.filter(|(_, live)| !live.is_empty())
-        };
+        let blocks = || self.live_blocks(&dead).map(|number| (number, self.live_revisions(number, &dead)));
         // A repair that is postponed for hours must not write the intact part at every attempt.
-        if let Some((_, live)) = blocks().find(|(number, _)| self.read_block(*number).is_err_and(|e| is_data_loss(&e)))
+        if let Some((_, live)) =
+            blocks().find(|(number, _)| self.read_records(*number).is_err_and(|e| is_data_loss(&e)))
         {
             self.fetch_for_rewrite(&live[..1])?;
         }
@@ -147,7 +131,7 @@ impl DataFile {
         self.fetch(wanted).map_err(|reason| match reason {
             Unfetched::Lacking => {
                 let block = self.index.block_of(self.index.find(wanted[0]).expect("the revision is from this file"));
-                self.give_up(self.read_block(block).err().unwrap_or_else(|| self.corrupt_block(block)))
+                self.give_up(self.read_records(block).err().unwrap_or_else(|| self.corrupt_block(block)))
             }
             reason => reason.into(),
         })
@@ -163,7 +147,7 @@ impl DataFile {
         }
         let dead = self.dead();
         let first = self.index.block_of(self.index.find(run.range.start).unwrap_or_else(|next| next));
-        for number in first..self.index.record_blocks {
+        for number in first..self.index.blocks_with_records().end {
             if self.index.revision(self.index.ordinals(number).start) >= run.range.end {
                 break;
             }

@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use prost::Message;
 
-use super::format::{self, Item};
+use super::compression::Dictionary;
 use super::garbage::is_dead;
 use super::reader::Frames;
-use super::{DataFile, DataFiles, FileMeta, is_data_loss};
+use super::record_block::RecordBlock;
+use super::{DataFile, DataFiles, FileMeta, dictionary, format, is_data_loss};
 use crate::proto::{Record, Version};
 
 /// A live record of a file that may be corrupt.
@@ -36,8 +37,8 @@ impl DataFile {
             let found = unless_lost(file.entries(number, None, dead))?.into_iter().flatten();
             entries.extend(found.map(|(key, version)| (version.revision(), Salvaged::Entry(version, key))));
         }
-        for number in 0..file.index.record_blocks {
-            let records = unless_lost(file.read_block(number).and_then(|block| file.parse_records(number, &block)))?;
+        for number in file.index.blocks_with_records() {
+            let records = unless_lost(file.read_records(number))?;
             let mut records = records.into_iter().flatten().map(|(version, record)| Salvaged::Record(version, record));
             for ordinal in file.index.ordinals(number) {
                 let revision = file.index.revision(ordinal);
@@ -57,7 +58,7 @@ fn open_despite_header(dir: &Arc<DataFiles>, meta: FileMeta) -> io::Result<Optio
     let frames = unless_lost(Frames::open(dir, meta))?.unwrap_or_else(|| {
         let key = dir.key();
         let key_bytes = key.as_ref().map_or(0, |key| key.wrapped().encoded_len());
-        Frames { dir: dir.clone(), meta, key, start: (format::PREAMBLE.len() + format::FRAME_BYTES + key_bytes) as u64 }
+        Frames { dir: dir.clone(), meta, key, start: (format::PREAMBLE_BYTES + format::FRAME_BYTES + key_bytes) as u64 }
     });
     unless_lost(DataFile::from_frames(frames))
 }
@@ -65,27 +66,37 @@ fn open_despite_header(dir: &Arc<DataFiles>, meta: FileMeta) -> io::Result<Optio
 /// Follows the frames of a file without a block index, up to the first that is corrupt.
 fn salvage_prefix(dir: &Arc<DataFiles>, meta: FileMeta, dead: &[u8], visit: Visitor<'_>) -> io::Result<()> {
     // Without a header, the blocks are readable if they are unencrypted.
-    let start = (format::PREAMBLE.len() + format::FRAME_BYTES) as u64;
+    let start = (format::PREAMBLE_BYTES + format::FRAME_BYTES) as u64;
     let frames = unless_lost(Frames::open(dir, meta))?.unwrap_or(Frames { dir: dir.clone(), meta, key: None, start });
-    let (mut offset, mut ordinal, mut reached) = (frames.start, 0, meta.first_revision);
+    let mut offset = frames.start;
+    let mut ordinal = 0;
+    let mut reached = meta.first_revision;
+    let mut dictionary = None;
     for number in 0..meta.blocks {
         let Some(frame) = unless_lost(frames.read_frame_at(offset))? else { break };
         let Some(block) = frames.framing().decode(number, &frame) else { break };
-        if ordinal > 0 && block.first() == Some(&format::ENTRIES) {
+        offset += frame.len() as u64;
+        if ordinal > 0 && matches!(block.first(), Some(&(format::COMPRESSED_DICTIONARY | format::ENTRIES))) {
             return Ok(());
         }
-        let Some(items) = format::items_of(&block) else { break };
+        if let Some(bytes) = dictionary::parse_block(&block) {
+            dictionary = Dictionary::try_create(&bytes);
+            continue;
+        }
+        let Some(block) = RecordBlock::parse(&block) else { break };
+        let Some(cells) = block.cells() else { break };
         let is_in_file =
             |(version, _): &(Version, Record)| (meta.first_revision..=meta.last_revision).contains(&version.main);
-        let records: Option<Vec<_>> = Item::iter(&items).map(|item| item.parse().filter(is_in_file)).collect();
+        let records: Option<Vec<_>> =
+            cells.iter().map(|cell| cell.decode(dictionary.as_ref()).filter(is_in_file)).collect();
         let Some(records) = records.filter(|records| !records.is_empty()) else { break };
         for (version, record) in records {
             if !is_dead(dead, ordinal) {
                 visit(Salvaged::Record(version, record))?;
             }
-            (ordinal, reached) = (ordinal + 1, version.main);
+            ordinal += 1;
+            reached = version.main;
         }
-        offset += frame.len() as u64;
     }
     visit(Salvaged::Unknown(reached, meta.last_revision))
 }

@@ -184,10 +184,12 @@ impl Reader<'_> {
         let mut records = Vec::with_capacity(cursor.remaining() as usize);
         while cursor.remaining() > 0 && !self.is_exhausted() {
             cursor.sort_if_needed(*self);
-            for (_, record) in cursor.page(*self, usize::MAX) {
+            let mut page: Vec<_> = cursor.page(*self, usize::MAX).into_iter().map(|(_, record)| record).collect();
+            RecordRef::try_load_all(&mut page);
+            for record in page {
                 records.push(match record {
                     RecordRef::Loaded(record) => record,
-                    stored if self.budget.is_some() => stored.try_load()?,
+                    _ if self.budget.is_some() => return None,
                     stored => stored.must_load(),
                 });
             }

@@ -1,5 +1,6 @@
 //! Tests of data files, and fixtures for the layers that read them.
 
+mod dictionary;
 mod repair;
 
 use super::*;
@@ -18,6 +19,23 @@ pub fn encrypted(letter: &str) -> Options {
 /// Returns true if the file `path` contains `text`.
 pub fn contains(disk: &dyn Disk, path: &Path, text: &str) -> bool {
     fs::read(disk, path).unwrap().windows(text.len()).any(|part| part == text.as_bytes())
+}
+
+/// Gives a new directory files of 1 MiB, which is enough for a dictionary.
+pub fn with_large_files(mut dir: Arc<DataFiles>) -> Arc<DataFiles> {
+    Arc::get_mut(&mut dir).unwrap().file_bytes = 1 << 20;
+    dir
+}
+
+/// Returns 640 hexadecimal digits that depend only on `family`.
+pub fn family_text(family: usize) -> String {
+    let digest = |part| ring::digest::digest(&ring::digest::SHA256, format!("{family}/{part}").as_bytes());
+    (0..10).flat_map(|part| digest(part).as_ref().to_vec()).map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Returns a value that compresses well only with others of its `family`.
+pub fn similar_value(family: usize, n: usize) -> Vec<u8> {
+    format!("{}{n}", family_text(family)).into_bytes()
 }
 
 fn modes() -> [Options; 3] {
@@ -119,7 +137,7 @@ fn records_round_trip_in_every_mode() {
             let may_compress = options.cipher.is_none() || options.compresses_encrypted;
             assert_eq!(files[0].meta().is_compressed, is_compressible && may_compress);
             assert_eq!(contains(&disk, &files[0].path(), "secret"), options.cipher.is_none());
-            assert!(dir.cached_bytes() as usize <= CACHE_BYTES_MAX.get());
+            assert!(dir.blocks.lock().weight() <= CACHE_BYTES_MAX.get());
         }
     }
 }
@@ -202,7 +220,7 @@ fn file_is_deleted_only_if_unused_and_uncommitted() {
     assert_eq!((count(), &reference.load().unwrap()), (1, &records[0].1));
     drop(reference);
     assert_eq!(count(), 0);
-    Writer::new(&dir).push(records[0].0.revision(), false, &records[0].1).unwrap();
+    drop(BlockWriter::create(&dir, None, |number| number).unwrap());
     assert_eq!(count(), 0, "an unfinished file is deleted");
     write(&dir, &records)[0].set_committed(true);
     assert_eq!(count(), 1);
@@ -227,7 +245,8 @@ fn rewrite_and_salvage_omit_dead_records() {
         for pos in [11, 5, 1, 0] {
             file.mark_dead(live.remove(pos).0.revision());
         }
-        writer.copy_live(&file, false).unwrap();
+        assert_eq!(read(file.copy_live(&dir).unwrap().as_slice()), live);
+        file.write_live(&mut writer).unwrap();
         assert_eq!(read(&writer.finish().unwrap()), live);
         // The second pass has no block index.
         for checksum in [file.meta().checksum, 0] {
@@ -259,13 +278,16 @@ fn only_known_errors_show_data_loss() {
 }
 
 fn sized_records(sizes: impl Iterator<Item = usize>) -> Records {
-    let record = |(size, main)| {
-        let value = vec![b'v'; size];
+    records_of(sizes.map(|size| vec![b'v'; size]))
+}
+
+fn records_of(values: impl Iterator<Item = Vec<u8>>) -> Records {
+    let record = |(value, main): (Vec<u8>, _)| {
         let record =
             Record::put(Put { key: b"k", value: &value, create_revision: 2, mod_revision: main, version: 1, lease: 0 });
         (Version::of(Revision { main, sub: 0 }, false, &record), record)
     };
-    sizes.zip(2..).map(record).collect()
+    values.zip(2..).map(record).collect()
 }
 
 #[test]

@@ -1,0 +1,109 @@
+//! Tests of garbage collection and transfers of files with dictionaries.
+
+use std::ops::Range;
+
+use super::*;
+use crate::persist::snapshot::transfer::FORMAT;
+use crate::storage::data_file::tests::{family_text, similar_value, with_large_files};
+
+fn open_large(disk: &SimDisk) -> Snapshots {
+    let dir = DataFiles::open(Arc::new(disk.clone()), DIR.into(), Options::default()).unwrap();
+    let (snapshots, _) = Snapshots::scan(with_large_files(dir)).unwrap();
+    snapshots.adopt(None).unwrap();
+    snapshots
+}
+
+fn put_family(store: &Store, family: usize, keys: Range<usize>) {
+    for n in keys {
+        let key = format!("secret/{n}").into();
+        apply(
+            store,
+            &Command::Put(pb::PutRequest { key, value: similar_value(family, n).into(), ..Default::default() }),
+        );
+    }
+}
+
+fn file_bytes(store: &Store) -> u64 {
+    store.files().iter().map(|file| file.bytes()).sum()
+}
+
+#[tokio::test]
+async fn defragmentation_erases_compacted_values_from_a_copied_dictionary() {
+    let disk = SimDisk::new();
+    let sender = open_large(&SimDisk::new());
+    let store = Store::new();
+    put_family(&store, 1, 0..200);
+    put_family(&store, 2, 200..700);
+    sender.save(&store, applied_state(1)).unwrap();
+    (0..200).for_each(|key| delete(&store, key));
+    compact(&store);
+    drop_versions(&store);
+    collect(&store, &sender).unwrap();
+    sender.save(&store, applied_state(2)).unwrap();
+
+    // The receiver knows only from the manifest that the dictionary is stale.
+    let receiver = open_large(&disk);
+    receiver
+        .commit(receive(&receiver, &stream_of(&sender.manifest().unwrap(), FORMAT, &[]).unwrap()).unwrap())
+        .unwrap();
+    let is_on_disk = |family| {
+        let mut paths = receiver.dir().list().unwrap().into_iter().map(|name| receiver.dir().path().join(name));
+        paths.any(|path| contains(&disk, &path, &family_text(family)[300..320]))
+    };
+    assert_eq!([1, 2].map(is_on_disk), [true, true]);
+    let (flusher, _live) = flusher::start(&receiver, load(&receiver));
+    flusher.defragment().await.unwrap();
+    flusher.abandon();
+    receiver.dir().remove_unused();
+    assert_eq!([1, 2].map(is_on_disk), [false, true]);
+    assert_same(&load(&receiver), &store);
+}
+
+#[test]
+fn small_files_are_merged_under_one_dictionary() {
+    let snapshots = open_large(&SimDisk::new());
+    let store = Store::new();
+    for file in 0..8 {
+        put_family(&store, 0, file * 120..(file + 1) * 120);
+        snapshots.save(&store, applied_state(1)).unwrap();
+    }
+    let before = file_bytes(&store);
+    collect(&store, &snapshots).unwrap();
+    assert!(matches!(&store.files()[..], [file] if file.has_dictionary() && file.bytes() < before));
+    assert_same(&store, &load(&snapshots));
+}
+
+#[test]
+fn collection_never_takes_more_space_than_it_replaces() {
+    let disk = SimDisk::new();
+    let snapshots = open_large(&disk);
+    let store = Store::new();
+    // The survivors are too few for a dictionary, and much larger without one.
+    for file in 0..8 {
+        put_family(&store, file, file * 120..(file + 1) * 120);
+        snapshots.save(&store, applied_state(1)).unwrap();
+    }
+    (0..960).filter(|key| key % 120 >= 40).for_each(|key| delete(&store, key));
+    compact(&store);
+    drop_versions(&store);
+    let expected = store.view().records();
+    for files in store.files().chunks(2) {
+        let before = file_bytes(&store);
+        let capacity_bytes = disk.used_bytes() + 2 * files.iter().map(|file| file.bytes()).sum::<u64>();
+        disk.set_faults(Faults { capacity_bytes: Some(capacity_bytes), ..Faults::default() });
+        gc::rewrite(&store, files, snapshots.dir()).unwrap();
+        assert!(file_bytes(&store) < before);
+    }
+    assert!(store.files().iter().all(|file| file.has_stale_dictionary()));
+    assert!(gc::select(&store.files(), snapshots.dir(), Effort::Full).is_none(), "the merge is not tried forever");
+    assert_eq!(store.view().records(), expected);
+}
+
+#[test]
+fn peer_that_reads_only_format_1_receives_etcds_format() {
+    let snapshots = open(&SimDisk::new());
+    populate(&snapshots);
+    let manifest = snapshots.manifest().unwrap();
+    assert!(manifest.stored.to_bytes().starts_with(b"kelsonmf\x02"));
+    assert_eq!(stream_of(&manifest, 1, &[]).unwrap(), stream_of(&manifest, 0, &[]).unwrap());
+}
