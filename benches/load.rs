@@ -7,20 +7,30 @@
 
 #[path = "load/client.rs"]
 mod client;
+#[path = "load/control_plane.rs"]
+mod control_plane;
 #[path = "load/grpc.rs"]
 mod grpc;
 #[path = "load/histogram.rs"]
 mod histogram;
 #[path = "load/measure.rs"]
 mod measure;
+#[path = "load/objects.rs"]
+mod objects;
 #[path = "load/options.rs"]
 mod options;
 #[path = "load/pod.rs"]
 mod pod;
 #[path = "load/process.rs"]
 mod process;
+#[path = "load/random.rs"]
+mod random;
 #[path = "load/report.rs"]
 mod report;
+#[path = "load/scans.rs"]
+mod scans;
+#[path = "load/tls.rs"]
+mod tls;
 #[path = "load/watchers.rs"]
 mod watchers;
 #[path = "load/wire.rs"]
@@ -28,7 +38,7 @@ mod wire;
 
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use kelson::internal::base::clock::Clock;
@@ -69,9 +79,13 @@ fn main() -> ExitCode {
 async fn run_member(options: Arc<Options>) -> Result<bool, Error> {
     let clock = Clock::system();
     let counter = Counter::new();
+    if options.objects.is_some() || options.workload == Workload::ControlPlane {
+        // Parsing the sample must not delay the first operation.
+        LazyLock::force(&objects::SAMPLE);
+    }
     let mut channels = Vec::new();
     for endpoint in options.endpoints.iter().cycle().take(options.conns) {
-        let mut channel = Channel::connect(*endpoint).await?;
+        let mut channel = Channel::connect(*endpoint, options.tls.clone()).await?;
         if options.user.is_some() {
             let token = client::log_in(&mut channel, &options).await?;
             channel.show(&token);
@@ -80,7 +94,11 @@ async fn run_member(options: Arc<Options>) -> Result<bool, Error> {
     }
     let watched = matches!(
         options.workload,
-        Workload::WatchFanOut | Workload::WatchPrefixes | Workload::PutWatched | Workload::Churn
+        Workload::WatchFanOut
+            | Workload::WatchPrefixes
+            | Workload::PutWatched
+            | Workload::Churn
+            | Workload::ControlPlane
     );
     let (watchers, readers) = if watched {
         let (watchers, readers) = watch(&options, &clock, &counter).await?;
@@ -147,7 +165,7 @@ async fn watch(
 ) -> Result<(Watchers, watchers::Readers), Error> {
     let mut channels = Vec::new();
     for endpoint in options.endpoints.iter().cycle().take(options.watch_conns) {
-        channels.push(Channel::connect(*endpoint).await?);
+        channels.push(Channel::connect(*endpoint, options.tls.clone()).await?);
     }
     Ok(Watchers::create(options, clock, &channels, counter).await?)
 }
@@ -157,11 +175,12 @@ async fn watch(
 fn bounds(options: &Options) -> (Option<Bounds>, Bounds) {
     if options.workload == Workload::Fill {
         let operations = options.keys.div_ceil(options.batch);
-        return (None, Bounds { time: TIME_MAX, operations, rate: options.rate });
+        return (None, Bounds { time: TIME_MAX, operations, rate: options.rate, poisson: options.poisson });
     }
     let time = if options.requests.is_some() { TIME_MAX } else { options.time };
-    let measured = Bounds { time, operations: options.requests.unwrap_or(u64::MAX), rate: options.rate };
-    let warm_up = Bounds { time: options.warm_up, operations: u64::MAX, rate: options.rate };
+    let measured =
+        Bounds { time, operations: options.requests.unwrap_or(u64::MAX), rate: options.rate, poisson: options.poisson };
+    let warm_up = Bounds { time: options.warm_up, operations: u64::MAX, rate: options.rate, poisson: options.poisson };
     ((!options.warm_up.is_zero()).then_some(warm_up), measured)
 }
 

@@ -2,50 +2,30 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use kelson::internal::base::clock::Clock;
 
+use super::control_plane::Share;
 use super::grpc::{Channel, Error, Method, Receiver, Sender};
 use super::measure::{Counter, Stage, Turn};
+use super::objects::SAMPLE;
 use super::options::{Options, Workload};
-use super::pod;
+use super::random::Random;
 use super::watchers::Watchers;
 use super::wire::{Fields, Message, Value, prefix_end, put};
+use super::{pod, scans};
 
 /// TTL for the lease workloads. It exceeds any run, so leases never expire.
 const LEASE_TTL_SECONDS: i64 = 3_600;
-/// Length of the send timestamp (in nanoseconds) at the start of each put's value.
+/// Length of the send timestamp (in nanoseconds) at the end of each put's value.
 pub const TIMESTAMP_BYTES: usize = 8;
 /// Multiplier of `--scattered`. It is a prime above any key count, so it permutes the keys.
 const SCATTER_PRIME: u64 = 2_654_435_761;
 
 /// The mod revision of each key.
 pub type ModRevisions = BTreeMap<Vec<u8>, i64>;
-
-/// A small, fast PRNG (splitmix64), good enough for choosing keys.
-pub struct Random(u64);
-
-impl Random {
-    /// Creates a deterministic generator from `seed`.
-    pub fn new(seed: u64) -> Self {
-        Self(seed)
-    }
-
-    /// Returns the next random number.
-    pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
-    /// Returns a number in `0..end`.
-    pub fn below(&mut self, end: u64) -> u64 {
-        self.next() % end
-    }
-}
 
 /// A client that runs the workload's operations sequentially.
 pub struct Client {
@@ -61,6 +41,10 @@ pub struct Client {
     /// For `keep-alive` and `lease-life`: the client's lease and its keep-alive stream.
     lease: Option<(i64, Sender, Receiver)>,
     watchers: Option<Watchers>,
+    /// For `control-plane`: the objects that this client updates.
+    share: Option<Share>,
+    /// For `control-plane`: the time of the get that followed the last update, if there was one.
+    get_time: Option<Duration>,
 }
 
 impl Client {
@@ -97,6 +81,8 @@ impl Client {
             mod_revisions,
             lease: None,
             watchers,
+            share: (options.workload == Workload::ControlPlane).then(|| Share::new(options, id, known)).transpose()?,
+            get_time: None,
         };
         if matches!(options.workload, Workload::KeepAlive | Workload::LeaseLife) {
             let lease = client.grant().await?;
@@ -115,7 +101,10 @@ impl Client {
                     let latency = self.clock.now().saturating_sub(turn.due);
                     let mut totals = counter.lock();
                     totals.operations += operations;
-                    totals.latency.record(latency);
+                    totals.latency.record(latency.saturating_sub(self.get_time.unwrap_or_default()));
+                    if let Some(time) = self.get_time {
+                        totals.gets.record(time);
+                    }
                 }
                 Err(error) => {
                     counter.failed(&error);
@@ -160,6 +149,14 @@ impl Client {
             range @ (Workload::Page | Workload::PageNext | Workload::Count | Workload::RangeFull) => {
                 self.range(range).await?;
             }
+            Workload::RangeStream => scans::range_stream(&mut self.channel, &self.options).await?,
+            Workload::FirstByValue => scans::first_by_value(&mut self.channel, &self.options).await?,
+            Workload::Replay => scans::replay(&mut self.channel, &self.options).await?,
+            Workload::ControlPlane => {
+                let share = self.share.as_mut().expect("prepare selected the objects");
+                self.get_time = share.update(&mut self.channel, &self.clock, &mut self.random, turn).await?;
+                self.watchers.as_ref().expect("the workload is watched").expect_event();
+            }
             Workload::LeaseCycle => {
                 let lease = self.grant().await?;
                 self.revoke(lease).await?;
@@ -179,7 +176,7 @@ impl Client {
             None => self.random.below(self.options.keys),
         };
         self.renew_value(index);
-        self.value[..TIMESTAMP_BYTES].copy_from_slice(&(turn.due.as_nanos() as u64).to_le_bytes());
+        stamp(&mut self.value, turn);
         let mut key = self.key(index);
         if self.options.workload == Workload::WatchPrefixes {
             key.extend_from_slice(b"/object");
@@ -213,38 +210,14 @@ impl Client {
         }
     }
 
-    /// Runs `If mod_revision(key) == known Then put Else get`. If the compare fails, retries with
-    /// the revision that the get returned.
     async fn compare_and_swap(&mut self) -> Result<(), Error> {
         let own = self.random.below(self.mod_revisions.len() as u64);
         let index = own * self.options.clients as u64 + self.id;
         self.renew_value(index);
         let key = self.key(index);
-        loop {
-            let known = self.mod_revisions[own as usize];
-            // Compare {result EQUAL, target MOD, key, mod_revision}.
-            let compare = Message::with_capacity(64).int(2, 2).bytes(3, &key).int(6, known);
-            let then = Message::with_capacity(self.value.len() + 64).message(2, &put(&key, &self.value));
-            let otherwise = Message::with_capacity(64).message(1, &Message::with_capacity(64).bytes(1, &key));
-            let request = Message::with_capacity(self.value.len() + 256)
-                .message(1, &compare)
-                .message(2, &then)
-                .message(3, &otherwise);
-            let answer = self.channel.unary(Method::Txn, request.frame()).await?;
-            let malformed = Error::Malformed("a txn's answer lacks its header or its range");
-            if Fields::int(&answer, 2) == 1 {
-                let header = Fields::bytes(&answer, 1).ok_or(malformed)?;
-                self.mod_revisions[own as usize] = Fields::int(header, 3);
-                return Ok(());
-            }
-            let response = Fields::bytes(&answer, 3).ok_or(malformed)?;
-            let found = Fields::bytes(response, 1).and_then(|range| Fields::bytes(range, 2));
-            let now = found.map_or(0, |kv| Fields::int(kv, 3));
-            if now == known {
-                return Err(Error::Malformed("a compare failed although it holds"));
-            }
-            self.mod_revisions[own as usize] = now;
-        }
+        let known = &mut self.mod_revisions[own as usize];
+        *known = guarded_put(&mut self.channel, &key, &self.value, *known).await?;
+        Ok(())
     }
 
     async fn range(&mut self, which: Workload) -> Result<(), Error> {
@@ -343,10 +316,20 @@ impl Client {
         for index in first..last {
             let index = if self.options.scattered { index * SCATTER_PRIME % self.options.keys } else { index };
             self.renew_value(index);
-            self.value[..TIMESTAMP_BYTES].copy_from_slice(&index.to_le_bytes());
+            if self.options.objects.is_none() {
+                self.value[..TIMESTAMP_BYTES].copy_from_slice(&index.to_le_bytes());
+            }
+            let common_bytes = self.options.common_bytes.min(self.value.len());
+            self.value[..common_bytes].fill(b'=');
             let operation =
                 Message::with_capacity(self.value.len() + 64).message(2, &put(&self.key(index), &self.value));
             request = request.message(2, &operation);
+            if self.options.filler_bytes > 0 {
+                let mut filler = vec![0; self.options.filler_bytes];
+                pod::write(&mut filler, index, &mut self.random);
+                let key = [prefix_end(self.options.prefix.as_bytes()), self.key(index)].concat();
+                request = request.message(2, &Message::with_capacity(0).message(2, &put(&key, &filler)));
+            }
         }
         let frame: Bytes = request.frame();
         self.channel.unary(Method::Txn, frame).await?;
@@ -354,18 +337,49 @@ impl Client {
     }
 
     fn renew_value(&mut self, key_index: u64) {
-        if self.options.pod_like {
+        if let Some(resource) = &self.options.objects {
+            self.value = SAMPLE.object(resource, key_index, self.options.encrypted, &mut self.random);
+        } else if self.options.pod_like {
             pod::write(&mut self.value, key_index, &mut self.random);
         } else if self.options.incompressible {
-            for bytes in self.value.chunks_mut(size_of::<u64>()) {
-                let len = bytes.len();
-                bytes.copy_from_slice(&self.random.next().to_le_bytes()[..len]);
-            }
+            self.random.fill(&mut self.value);
         }
     }
 
     fn key(&self, index: u64) -> Vec<u8> {
         key(&self.options, index)
+    }
+}
+
+/// Writes the operation's scheduled start into `value`, from which watchers compute their delay.
+pub fn stamp(value: &mut [u8], turn: Turn) {
+    let end = value.last_chunk_mut::<TIMESTAMP_BYTES>().expect("every value has room for a timestamp");
+    *end = (turn.due.as_nanos() as u64).to_le_bytes();
+}
+
+/// Runs `If mod_revision(key) == known Then put Else get`, and returns the put's revision. If the
+/// compare fails, retries with the revision that the get returned.
+pub async fn guarded_put(channel: &mut Channel, key: &[u8], value: &[u8], mut known: i64) -> Result<i64, Error> {
+    loop {
+        // Compare {result EQUAL, target MOD, key, mod_revision}.
+        let compare = Message::with_capacity(64).int(2, 2).bytes(3, key).int(6, known);
+        let then = Message::with_capacity(value.len() + 64).message(2, &put(key, value));
+        let otherwise = Message::with_capacity(64).message(1, &Message::with_capacity(64).bytes(1, key));
+        let request =
+            Message::with_capacity(value.len() + 256).message(1, &compare).message(2, &then).message(3, &otherwise);
+        let answer = channel.unary(Method::Txn, request.frame()).await?;
+        let malformed = Error::Malformed("a txn's answer lacks its header or its range");
+        if Fields::int(&answer, 2) == 1 {
+            let header = Fields::bytes(&answer, 1).ok_or(malformed)?;
+            return Ok(Fields::int(header, 3));
+        }
+        let response = Fields::bytes(&answer, 3).ok_or(malformed)?;
+        let found = Fields::bytes(response, 1).and_then(|range| Fields::bytes(range, 2));
+        let now = found.map_or(0, |kv| Fields::int(kv, 3));
+        if now == known {
+            return Err(Error::Malformed("a compare failed although it holds"));
+        }
+        known = now;
     }
 }
 
@@ -375,12 +389,15 @@ impl Client {
 /// of a slower server, where first updates make up more of the run.
 pub async fn mod_revisions(channel: &mut Channel, options: &Options) -> Result<ModRevisions, Error> {
     let mut found = ModRevisions::new();
-    if !matches!(options.workload, Workload::TxnCas | Workload::Kubernetes) {
-        return Ok(found);
-    }
-    let end = key(options, options.keys + options.clients as u64);
-    let keys_only = Message::with_capacity(128).bytes(1, &key(options, 0)).bytes(2, &end).int(8, 1);
-    let answer = channel.unary(Method::Range, keys_only.frame()).await?;
+    let range = match options.workload {
+        Workload::TxnCas | Workload::Kubernetes => {
+            let end = key(options, options.keys + options.clients as u64);
+            Message::with_capacity(128).bytes(1, &key(options, 0)).bytes(2, &end)
+        }
+        Workload::ControlPlane => scans::prefix_request(&options.prefix),
+        _ => return Ok(found),
+    };
+    let answer = channel.unary(Method::Range, range.int(8, 1).frame()).await?;
     for (field, value) in Fields::of(&answer) {
         if let (2, Value::Bytes(record)) = (field, value) {
             found.insert(Fields::bytes(record, 1).unwrap_or_default().to_vec(), Fields::int(record, 3));

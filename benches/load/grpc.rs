@@ -1,6 +1,6 @@
 //! Minimal gRPC client on top of the `h2` crate, with unary calls and bidirectional streams.
 //!
-//! It has no TLS, deadlines or retries. In exchange it uses less CPU than a full client, which
+//! It has no deadlines or retries. In exchange it uses less CPU than a full client, which
 //! matters because it shares a machine with the server. `Gather` coalesces a connection's output
 //! from one event-loop iteration into a single write.
 
@@ -15,8 +15,12 @@ use bytes::{Buf, Bytes, BytesMut};
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
 use http::{HeaderMap, Request, Version, header};
+use rustls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tokio_util::either::Either;
 
 use super::wire::FRAME_HEADER_BYTES;
 
@@ -61,6 +65,8 @@ impl Error {
 pub enum Method {
     /// `KV/Range`
     Range,
+    /// `KV/RangeStream`
+    RangeStream,
     /// `KV/Put`
     Put,
     /// `KV/Txn`
@@ -77,8 +83,9 @@ pub enum Method {
     Authenticate,
 }
 
-const METHODS: [&str; 8] = [
+const METHODS: [&str; 9] = [
     "KV/Range",
+    "KV/RangeStream",
     "KV/Put",
     "KV/Txn",
     "Watch/Watch",
@@ -101,10 +108,15 @@ impl Channel {
     ///
     /// # Errors
     /// Fails if the server refuses the connection or does not speak HTTP/2.
-    pub async fn connect(server: SocketAddr) -> Result<Self, Error> {
+    pub async fn connect(server: SocketAddr, tls: Option<Arc<ClientConfig>>) -> Result<Self, Error> {
         let tcp = TcpStream::connect(server).await?;
         tcp.set_nodelay(true)?;
-        let gather = Gather(Arc::new(Mutex::new(GatherState { tcp, waiting: BytesMut::new() })));
+        let scheme = if tls.is_some() { "https" } else { "http" };
+        let socket = match tls {
+            Some(config) => Either::Right(TlsConnector::from(config).connect(server.ip().into(), tcp).await?),
+            None => Either::Left(tcp),
+        };
+        let gather = Gather(Arc::new(Mutex::new(GatherState { socket, waiting: BytesMut::new() })));
         let (send, mut connection) = h2::client::Builder::new()
             .initial_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -122,7 +134,7 @@ impl Channel {
                 _ => Poll::Ready(()),
             }
         }));
-        let heads = METHODS.iter().map(|method| head(server, method)).collect();
+        let heads = METHODS.iter().map(|method| head(scheme, server, method)).collect();
         Ok(Self { send, heads })
     }
 
@@ -198,6 +210,14 @@ impl Sender {
     pub fn send(&mut self, frame: Bytes) -> Result<(), Error> {
         Ok(self.0.send_data(frame, false)?)
     }
+
+    /// Sends the last gRPC frame.
+    ///
+    /// # Errors
+    /// Fails if the stream is closed.
+    pub fn finish(mut self, frame: Bytes) -> Result<(), Error> {
+        Ok(self.0.send_data(frame, true)?)
+    }
 }
 
 /// The receiving half of a stream.
@@ -219,13 +239,21 @@ impl Receiver {
     /// # Errors
     /// Fails if the stream has ended.
     pub async fn next(&mut self) -> Result<Bytes, Error> {
+        self.next_or_end().await?.ok_or(Error::Malformed("the server ended the stream"))
+    }
+
+    /// Returns the next message, or `None` at the end of the stream.
+    ///
+    /// # Errors
+    /// Fails if the stream breaks or ends with an error status.
+    pub async fn next_or_end(&mut self) -> Result<Option<Bytes>, Error> {
         loop {
             if let Some(len) = frame_len(&self.buffer)
                 && self.buffer.len() >= len
             {
                 let mut frame = self.buffer.split_to(len);
                 frame.advance(FRAME_HEADER_BYTES);
-                return Ok(frame.freeze());
+                return Ok(Some(frame.freeze()));
             }
             match &mut self.body {
                 Body::Waiting(response) => {
@@ -245,7 +273,7 @@ impl Receiver {
                         if let Some(trailers) = body.trailers().await? {
                             check_status(&trailers)?;
                         }
-                        return Err(Error::Malformed("the server ended the stream"));
+                        return Ok(None);
                     }
                 },
             }
@@ -253,8 +281,8 @@ impl Receiver {
     }
 }
 
-fn head(server: SocketAddr, method: &str) -> Request<()> {
-    Request::post(format!("http://{server}/etcdserverpb.{method}"))
+fn head(scheme: &str, server: SocketAddr, method: &str) -> Request<()> {
+    Request::post(format!("{scheme}://{server}/etcdserverpb.{method}"))
         .version(Version::HTTP_2)
         .header(header::CONTENT_TYPE, "application/grpc")
         .header(header::TE, "trailers")
@@ -286,7 +314,7 @@ fn check_status(headers: &HeaderMap) -> Result<(), Error> {
 struct Gather(Arc<Mutex<GatherState>>);
 
 struct GatherState {
-    tcp: TcpStream,
+    socket: Either<TcpStream, TlsStream<TcpStream>>,
     waiting: BytesMut,
 }
 
@@ -299,10 +327,10 @@ impl Gather {
 impl GatherState {
     fn poll_drain(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.waiting.is_empty() {
-            let written = ready!(Pin::new(&mut self.tcp).poll_write(context, &self.waiting))?;
+            let written = ready!(Pin::new(&mut self.socket).poll_write(context, &self.waiting))?;
             self.waiting.advance(written);
         }
-        Poll::Ready(Ok(()))
+        Pin::new(&mut self.socket).poll_flush(context)
     }
 
     fn poll_room(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -312,7 +340,7 @@ impl GatherState {
 
 impl AsyncRead for Gather {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.lock().tcp).poll_read(context, buf)
+        Pin::new(&mut self.lock().socket).poll_read(context, buf)
     }
 }
 
@@ -346,6 +374,6 @@ impl AsyncWrite for Gather {
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.lock();
         ready!(state.poll_drain(context))?;
-        Pin::new(&mut state.tcp).poll_shutdown(context)
+        Pin::new(&mut state.socket).poll_shutdown(context)
     }
 }

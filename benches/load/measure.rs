@@ -9,6 +9,7 @@ use kelson::internal::base::clock::Clock;
 use tokio::sync::mpsc;
 
 use super::histogram::Histogram;
+use super::random::Random;
 
 /// Maximum number of due operations waiting for a client. Beyond this the pacer blocks, but latency
 /// is still measured from each operation's scheduled start.
@@ -24,6 +25,8 @@ pub struct Bounds {
     /// Open loop: operations started per second, regardless of the server's speed. `None` selects a
     /// closed loop.
     pub rate: Option<f64>,
+    /// An open loop starts its operations at random times instead of evenly.
+    pub poisson: bool,
 }
 
 /// A scheduled operation.
@@ -71,8 +74,12 @@ impl Stage {
 }
 
 fn pace(clock: &Clock, started: Duration, bounds: Bounds, rate: f64, turns: &mpsc::Sender<Turn>) {
+    // The seed is fixed, so that every server gets the same schedule.
+    let mut random = Random::new(0);
+    let mut intervals = 0.0;
     for index in 0..bounds.operations {
-        let offset = Duration::from_secs_f64(index as f64 / rate);
+        let offset = Duration::from_secs_f64(intervals / rate);
+        intervals += if bounds.poisson { random.exponential() } else { 1.0 };
         if offset >= bounds.time {
             return;
         }
@@ -99,12 +106,21 @@ pub struct Totals {
     pub first_error: Option<String>,
     /// Time from a put's start to each delivery of its event.
     pub deliveries: Histogram,
+    /// Latency of the gets that follow updates. `latency` excludes them.
+    pub gets: Histogram,
 }
 
 impl Totals {
     /// Creates zeroed totals.
     pub fn new() -> Self {
-        Self { operations: 0, latency: Histogram::new(), errors: 0, first_error: None, deliveries: Histogram::new() }
+        Self {
+            operations: 0,
+            latency: Histogram::new(),
+            errors: 0,
+            first_error: None,
+            deliveries: Histogram::new(),
+            gets: Histogram::new(),
+        }
     }
 }
 

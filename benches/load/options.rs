@@ -1,9 +1,13 @@
 //! Command-line options of the load generator.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use rustls::ClientConfig;
+
+use super::{control_plane, objects, tls};
 
 /// The request pattern to run against the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,6 +30,14 @@ pub enum Workload {
     Count,
     /// An unpaginated range over a prefix, including values.
     RangeFull,
+    /// The same range through `RangeStream`.
+    RangeStream,
+    /// The first page of a prefix, sorted by value.
+    FirstByValue,
+    /// A watch of a prefix from the first revision.
+    Replay,
+    /// Guarded updates of Pods and Leases, with a watcher of each resource on each endpoint.
+    ControlPlane,
     /// Many watchers on one prefix. A single writer waits until all of them have received each
     /// event.
     WatchFanOut,
@@ -49,7 +61,7 @@ pub enum Workload {
     Fill,
 }
 
-const WORKLOADS: [(&str, Workload, &str); 19] = [
+const WORKLOADS: [(&str, Workload, &str); 23] = [
     ("put", Workload::Put, "puts of random keys"),
     ("put-one-client", Workload::Put, "the same, --clients 1 --conns 1"),
     ("get", Workload::Get, "gets of random keys; needs fill"),
@@ -59,6 +71,10 @@ const WORKLOADS: [(&str, Workload, &str); 19] = [
     ("list", Workload::List, "the prefix in pages, at one revision; needs fill"),
     ("count", Workload::Count, "count_only of the prefix; needs fill"),
     ("range-full", Workload::RangeFull, "the whole prefix in one answer; needs fill"),
+    ("range-stream", Workload::RangeStream, "the whole prefix through RangeStream; needs fill"),
+    ("first-by-value", Workload::FirstByValue, "the first page in the order of values; needs fill"),
+    ("replay", Workload::Replay, "a watch of the prefix from revision 1; needs fill"),
+    ("control-plane", Workload::ControlPlane, "watched updates; needs fill of pods/ and leases/ in the prefix"),
     ("watch-fan-out", Workload::WatchFanOut, "every watcher gets every event of one writer"),
     ("churn", Workload::Churn, "puts of random keys, with a watcher of the prefix"),
     ("watch-prefixes", Workload::WatchPrefixes, "a prefix for each watcher, puts below all of them"),
@@ -97,6 +113,14 @@ pub struct Options {
     pub incompressible: bool,
     /// Generate values that compress like Pods. Overrides `incompressible`.
     pub pod_like: bool,
+    /// The resource whose captured objects are the values. Overrides their size and `pod_like`.
+    pub objects: Option<String>,
+    /// Objects have the form in which an API server encrypts them.
+    pub encrypted: bool,
+    /// `fill` gives all values the same first bytes.
+    pub common_bytes: usize,
+    /// `fill` follows each put with a value of this size outside the prefix.
+    pub filler_bytes: usize,
     /// `fill` permutes the keys, so that revision order differs from key order.
     pub scattered: bool,
     /// Pages, lists and ranges omit the values.
@@ -109,6 +133,10 @@ pub struct Options {
     pub requests: Option<u64>,
     /// Open loop: operations started per second.
     pub rate: Option<f64>,
+    /// The open loop starts operations at random times.
+    pub poisson: bool,
+    /// The configuration for mutual TLS, if any.
+    pub tls: Option<Arc<ClientConfig>>,
     /// Gets, pages and counts are serializable.
     pub serializable: bool,
     /// Keys per page.
@@ -155,6 +183,7 @@ impl Options {
             (_, Workload::Page | Workload::PageNext | Workload::List | Workload::Count | Workload::RangeFull) => {
                 (4, 4, 10_000)
             }
+            (_, Workload::RangeStream | Workload::FirstByValue | Workload::Replay) => (1, 1, 10_000),
             (_, Workload::TxnCas) => (100, 10, 1_000),
             (_, Workload::Fill) => (8, 2, 10_000),
             _ => (100, 10, 10_000),
@@ -166,12 +195,19 @@ impl Options {
             Workload::WatchFanOut => 1_000,
             _ => 10_000,
         };
-        let watchers = number("watchers").unwrap_or(default_watchers).max(1);
-        let streams = number("streams").unwrap_or(10).clamp(1, watchers) as usize;
+        let mut watchers = number("watchers").unwrap_or(default_watchers).max(1);
+        let mut streams = number("streams").unwrap_or(10).clamp(1, watchers) as usize;
+        let mut watch_conns = (number("watch-conns").unwrap_or(10) as usize).clamp(1, streams);
+        let endpoints: Vec<_> = matches.get_many("endpoint").expect("has a default").copied().collect();
+        if workload == Workload::ControlPlane {
+            streams = endpoints.len() * control_plane::RESOURCES.len();
+            watch_conns = streams;
+            watchers = streams as u64;
+        }
         Self {
             name: name.to_owned(),
             workload,
-            endpoints: matches.get_many("endpoint").expect("has a default").copied().collect(),
+            endpoints,
             pids: matches.get_many::<u32>("pid").unwrap_or_default().copied().collect(),
             clients,
             conns,
@@ -180,18 +216,24 @@ impl Options {
             value_bytes: number("value-bytes").expect("has a default") as usize,
             incompressible: matches.get_flag("incompressible"),
             pod_like: matches.get_flag("pod-like"),
+            objects: matches.get_one("objects").cloned(),
+            encrypted: matches.get_flag("encrypted"),
+            common_bytes: number("common-bytes").unwrap_or(0) as usize,
+            filler_bytes: number("filler-bytes").unwrap_or(0) as usize,
             scattered: matches.get_flag("scattered"),
             keys_only: matches.get_flag("keys-only"),
             time: seconds("seconds"),
             warm_up: seconds("warm-up"),
             requests: number("requests"),
             rate: matches.get_one("rate").copied(),
+            poisson: matches.get_flag("poisson"),
+            tls: matches.get_one("tls").cloned(),
             serializable: matches.get_flag("serializable"),
             limit: number("limit").expect("has a default") as i64,
             batch: number("batch").expect("has a default").max(1),
             watchers,
             streams,
-            watch_conns: (number("watch-conns").unwrap_or(10) as usize).clamp(1, streams),
+            watch_conns,
             prev_kv: matches.get_flag("prev-kv"),
             seed: number("seed").expect("has a default"),
             user: matches.get_one::<String>("user").map(|user| {
@@ -245,12 +287,30 @@ fn command() -> Command {
         .arg(number("value-bytes", "Bytes of a value").default_value("256"))
         .arg(flag("incompressible", "Every value is new; else a client repeats his own"))
         .arg(flag("pod-like", "Values have shared and changing parts; overrides --incompressible"))
+        .arg(
+            Arg::new("objects")
+                .long("objects")
+                .value_name("RESOURCE")
+                .value_parser(objects::RESOURCES)
+                .help("Values are variations of objects that an API server wrote"),
+        )
+        .arg(flag("encrypted", "Objects have the form in which an API server encrypts them"))
+        .arg(number("common-bytes", "fill gives all values the same first N bytes"))
+        .arg(number("filler-bytes", "fill follows each put with a value of N bytes outside the prefix"))
         .arg(flag("scattered", "fill writes the keys out of order"))
         .arg(flag("keys-only", "Pages, lists and ranges omit the values"))
         .arg(fraction("seconds", "Length of the measured stage").default_value("5"))
         .arg(fraction("warm-up", "Seconds of load before it").default_value("0.5"))
         .arg(number("requests", "End the measured stage after so many operations"))
         .arg(fraction("rate", "Start so many operations a second; latency counts from when each should start"))
+        .arg(flag("poisson", "Operations start at random times").requires("rate"))
+        .arg(
+            Arg::new("tls")
+                .long("tls")
+                .value_name("DIR")
+                .value_parser(tls::config)
+                .help("Use mutual TLS with ca.crt, client.crt and client.key from this directory"),
+        )
         .arg(flag("serializable", "Reads need not be linearizable"))
         .arg(number("limit", "Keys in a page").default_value("500"))
         .arg(number("batch", "Puts in a transaction of fill").default_value("100"))

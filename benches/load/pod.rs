@@ -3,7 +3,7 @@
 //! A value is a sequence of field names and hexadecimal IDs. All values share the names. Most IDs
 //! depend only on the key, like a Pod's spec. The rest change with every put, like its status.
 
-use super::client::Random;
+use super::random::Random;
 
 const FIELDS: &str = "metadata.ownerReferences.uid metadata.labels.pod-template-hash \
     metadata.annotations.checksum/config metadata.managedFields.fieldsV1 spec.containers.image \

@@ -26,6 +26,8 @@ pub struct Report {
     first_error: Option<String>,
     latency: Latency,
     #[serde(skip_serializing_if = "Option::is_none")]
+    gets: Option<Latency>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     deliveries: Option<Deliveries>,
     #[serde(skip_serializing_if = "Option::is_none")]
     server: Option<Server>,
@@ -100,6 +102,7 @@ impl Report {
             errors: totals.errors,
             first_error: totals.first_error,
             latency: Latency::of(&totals.latency),
+            gets: (totals.gets.len() > 0).then(|| Latency::of(&totals.gets)),
             deliveries,
             server,
             client_cpu_per_operation: per(measured.client.total(), operations),
@@ -144,6 +147,9 @@ impl fmt::Display for Report {
             writeln!(f, "  first error: {error}")?;
         }
         writeln!(f, "  latency: {}", self.latency)?;
+        if let Some(gets) = &self.gets {
+            writeln!(f, "  gets: {gets}")?;
+        }
         if let Some(Deliveries { count, latency, server_cpu_per_delivery }) = &self.deliveries {
             writeln!(f, "  {count} deliveries: {latency}")?;
             if let Some(cpu) = server_cpu_per_delivery {

@@ -10,6 +10,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
 use super::client::{TIMESTAMP_BYTES, key};
+use super::control_plane;
 use super::grpc::{Channel, Error, Method, Receiver, Sender};
 use super::measure::Counter;
 use super::options::{Options, Workload};
@@ -26,8 +27,8 @@ const CREATES_IN_FLIGHT_MAX: u64 = 1_000;
 pub struct Watchers(Arc<Shared>);
 
 struct Shared {
-    workload: Workload,
-    watchers: u64,
+    /// Deliveries that each put causes.
+    per_put: u64,
     keys: u64,
     /// Deliveries expected from the puts sent so far.
     expected: AtomicU64,
@@ -62,8 +63,11 @@ impl Watchers {
     ) -> Result<(Self, Readers), Error> {
         let fan_out = matches!(options.workload, Workload::WatchFanOut | Workload::Churn);
         let watchers = Self(Arc::new(Shared {
-            workload: options.workload,
-            watchers: options.watchers,
+            per_put: match options.workload {
+                Workload::ControlPlane => options.endpoints.len() as u64,
+                _ if fan_out => options.watchers,
+                _ => 1,
+            },
             keys: if fan_out { options.keys } else { options.watchers },
             expected: AtomicU64::new(0),
             delivered: AtomicU64::new(0),
@@ -100,12 +104,12 @@ impl Watchers {
     /// Registers a put that is about to be sent. Returns the delivery count at which all of its
     /// events have arrived.
     pub fn expect_event(&self) -> u64 {
-        self.0.expected.fetch_add(self.per_put(), Ordering::Relaxed) + self.per_put()
+        self.0.expected.fetch_add(self.0.per_put, Ordering::Relaxed) + self.0.per_put
     }
 
     /// Undoes [`Watchers::expect_event`] after a failed put.
     pub fn expect_no_event(&self) {
-        self.0.expected.fetch_sub(self.per_put(), Ordering::Relaxed);
+        self.0.expected.fetch_sub(self.0.per_put, Ordering::Relaxed);
     }
 
     /// Waits until `target` deliveries have arrived.
@@ -127,10 +131,6 @@ impl Watchers {
     /// Waits for the events of all puts sent so far.
     pub async fn all_delivered(&self) {
         self.delivered(self.0.expected.load(Ordering::Relaxed)).await;
-    }
-
-    fn per_put(&self) -> u64 {
-        if matches!(self.0.workload, Workload::WatchFanOut | Workload::Churn) { self.0.watchers } else { 1 }
     }
 
     async fn read(self, clock: Clock, mut receiver: Receiver) {
@@ -168,6 +168,12 @@ fn create_request(options: &Options, watcher: u64) -> Message {
         Workload::WatchFanOut | Workload::Churn => {
             (options.prefix.clone().into_bytes(), prefix_end(options.prefix.as_bytes()))
         }
+        Workload::ControlPlane => {
+            let resource = control_plane::RESOURCES[watcher as usize / options.endpoints.len()];
+            let prefix = control_plane::prefix(options, resource).into_bytes();
+            let end = prefix_end(&prefix);
+            (prefix, end)
+        }
         Workload::WatchPrefixes => {
             let prefix = [&own[..], b"/"].concat();
             let end = prefix_end(&prefix);
@@ -182,7 +188,7 @@ fn create_request(options: &Options, watcher: u64) -> Message {
 /// Extracts the send timestamp from an event's value.
 fn sent_at(event: &[u8]) -> Option<Duration> {
     let value = Fields::bytes(Fields::bytes(event, 2)?, 5)?;
-    let nanos = u64::from_le_bytes(value.get(..TIMESTAMP_BYTES)?.try_into().ok()?);
+    let nanos = u64::from_le_bytes(*value.last_chunk::<TIMESTAMP_BYTES>()?);
     Some(Duration::from_nanos(nanos))
 }
 

@@ -101,7 +101,12 @@ impl<'a> Fields<'a> {
 
     /// Returns the first length-delimited value of `field`, if any.
     pub fn bytes(message: &'a [u8], field: u32) -> Option<&'a [u8]> {
-        Self::of(message).find_map(|(number, value)| match value {
+        Self::repeated(message, field).next()
+    }
+
+    /// Iterates over the length-delimited values of `field`.
+    pub fn repeated(message: &'a [u8], field: u32) -> impl Iterator<Item = &'a [u8]> {
+        Self::of(message).filter_map(move |(number, value)| match value {
             Value::Bytes(bytes) if number == field => Some(bytes),
             _ => None,
         })
