@@ -4,6 +4,7 @@
 import contextlib
 import dataclasses
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -15,8 +16,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest import mock
 
-from runner import host, options, page, relay, tables
-from runner.results import P50, RATE, Result
+from runner import binaries, host, options, page, page_update, relay, tables
+from runner.results import MEMORY, P50, RATE, Result
 from runner.sections import REPORT, soak, threads
 from runner.slow_disk import SlowDisk
 
@@ -99,6 +100,54 @@ class Page(unittest.TestCase):
         )
         ratios = [tables.ratio(row, "etcd") for row in table.values()]
         self.assertEqual(ratios, ["2.00", "0.50", "1.09 (noise)", "2.00 (noise)"])
+
+
+class PartialRun(unittest.TestCase):
+    """Updates a copy of the real page."""
+
+    def setUp(self) -> None:
+        self.root = Path(tempfile.mkdtemp())
+        self.addCleanup(shutil.rmtree, self.root)
+        (self.root / "docs/src").mkdir(parents=True)
+        for name in page.FILES:
+            shutil.copy(binaries.REPOSITORY / name, self.root / name)
+        setup = {"hardware": "2 cores", "etcd version": "3.7.3", "kelson build": "a", "kelson commit": "abc"}
+        self.result = Result(setup, [], is_standard=False, rounds=1, seconds=5, is_comparable=True)
+        self.result.tables = {MEMORY: {"Idle and empty": {"etcd": [1000.0], "kelson": [2000.0]}}}
+        self.before = page.read_blocks(self.root) | {"setup": page.describe({"storage": self.result})}
+        page.write_blocks(self.root, self.before)
+
+    def update(self, **changes: object) -> dict[str, str]:
+        dataclasses.replace(self.result, **changes).save(self.root / "storage.json")
+        page_update.write(self.root, ["storage"], self.root)
+        return page.read_blocks(self.root)
+
+    def test_matched_rows_are_replaced_and_name_their_commit(self) -> None:
+        after = self.update(match="empty")
+        changed = {name for name in after if after[name] != self.before[name]}
+        self.assertEqual(changed, {"storage", "headlines", "etcd-ahead"})
+        for name in ("storage", "headlines"):
+            for old, new in zip(self.before[name].splitlines(), after[name].splitlines(), strict=True):
+                self.assertIn("| 1,000 | 2,000 | 2.00 | `abc`, 1 × 5 s |" if "Idle and empty" in old else old, new)
+        difference = set(after["etcd-ahead"].splitlines()) ^ set(self.before["etcd-ahead"].splitlines())
+        self.assertEqual(difference - {page.NEVER_AHEAD}, {"- Idle and empty: memory, MB"})
+        self.assertEqual(self.update(match="empty"), after)
+
+    def test_a_whole_section_drops_its_old_rows(self) -> None:
+        self.assertEqual(len(self.update()["storage"].splitlines()), 3)
+
+    def test_incomparable_results_leave_the_page_unchanged(self) -> None:
+        cases = {
+            "the run failed": {"failures": ["timeout"]},
+            "no row": {"tables": {}},
+            "options changed": {"is_comparable": False},
+            "no commit": {"setup": {}},
+            "hardware": {"setup": self.result.setup | {"hardware": "4 cores"}},
+            "etcd's version": {"setup": self.result.setup | {"etcd version": "3.7"}},
+        }
+        for message, changes in cases.items():
+            self.assertRaisesRegex(SystemExit, message, self.update, **changes)
+            self.assertEqual(page.read_blocks(self.root), self.before)
 
 
 class Soak(unittest.TestCase):

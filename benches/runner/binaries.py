@@ -3,6 +3,7 @@
 import hashlib
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -40,6 +41,13 @@ def etcd(tool: str = "etcd") -> Path:
     if not path.is_file():
         sys.exit(f"error: {path} is missing; set KELSON_ETCD_DIR to the directory of etcd's binaries")
     return path
+
+
+def commit(kelson: Path) -> str | None:
+    """Returns the commit that a kelson binary was built from, if it knows it."""
+    version = subprocess.run([kelson, "--version"], capture_output=True, text=True, check=False).stdout
+    found = re.search(r"Git SHA: kelson-\S+\+(\S+)", version)
+    return found[1] if found else None
 
 
 def fingerprint(binary: Path) -> str:

@@ -6,7 +6,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from . import binaries, host, page, plots, tables
+from . import binaries, host, page, page_update, plots, tables
 from .options import Options, parse
 from .results import Result
 from .sections import COMMANDS, Section
@@ -57,7 +57,11 @@ def run_sections(options: Options) -> None:
     for name in options.only or sections:
         # Per section, because a concurrent build may replace the binary.
         setup["kelson build"] = binaries.fingerprint(servers["kelson"])
+        if options.command == "report" and (commit := binaries.commit(servers["kelson"])):
+            setup["kelson commit"] = commit
         result = Result(setup, sys.argv[1:], options.is_standard(), options.rounds, options.seconds)
+        result.is_comparable = options.is_comparable()
+        result.match = options.match
         run_section(name, sections[name], servers, options, result)
         result.save(options.results / options.command / f"{name}.json")
         rendered = [tables.render(*table) for table in result.tables.items()] or ["No rows were selected or measured."]
@@ -75,6 +79,9 @@ def main() -> None:
     # Unwinding stops the members and removes their data.
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda received, _: sys.exit(128 + received))
+    if options.command == "page" and options.only:
+        page_update.write(options.results / "report", options.only, binaries.REPOSITORY)
+        return
     writes_page = options.command == "page" or (options.is_standard() and not options.only)
     if writes_page:
         plots.require_library()

@@ -4,6 +4,7 @@ import base64
 import contextlib
 import http.client
 import json
+import ssl
 import subprocess
 import time
 from collections.abc import Callable
@@ -40,6 +41,9 @@ class Member:
         self.quota_bytes = QUOTA_BYTES
         self.initial_cluster = [self]
         self.flags: list[str] = []
+        # The client's side of mutual TLS, for probes and for the load generator.
+        self.tls: ssl.SSLContext | None = None
+        self.load_flags: list[str] = []
         # A command prefix such as taskset. It must exec the server, so that the PID stays the same.
         self.launcher: list[str] = []
         self.process: subprocess.Popen[bytes] | None = None
@@ -59,12 +63,13 @@ class Member:
         ]
 
     def launch(self) -> None:
+        client_url = f"{'https' if self.tls else 'http'}://{self.endpoint}"
         command = [
             *self.launcher,
             str(self.binary),
             *self.identity_flags(),
-            f"--listen-client-urls=http://{self.endpoint}",
-            f"--advertise-client-urls=http://{self.endpoint}",
+            f"--listen-client-urls={client_url}",
+            f"--advertise-client-urls={client_url}",
             f"--listen-peer-urls={urlsplit(self.peer_url).scheme}://127.0.0.1:{self.peer_port}",
             f"--quota-backend-bytes={self.quota_bytes}",
             "--log-level=warn",
@@ -95,7 +100,12 @@ class Member:
 
     def call(self, method: str, timeout: float | None = None, **request: object) -> dict[str, Any]:
         """Sends a request to the JSON gateway."""
-        connection = http.client.HTTPConnection(self.endpoint, timeout=timeout or self.timeout_seconds)
+        timeout = timeout or self.timeout_seconds
+        connection = (
+            http.client.HTTPSConnection(self.endpoint, timeout=timeout, context=self.tls)
+            if self.tls
+            else http.client.HTTPConnection(self.endpoint, timeout=timeout)
+        )
         with contextlib.closing(connection):
             connection.request("POST", f"/v3/{method}", json.dumps(request).encode())
             response = connection.getresponse()

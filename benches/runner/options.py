@@ -33,11 +33,15 @@ class Options:
     directory: Path
     results: Path
 
-    def is_standard(self) -> bool:
+    def is_comparable(self) -> bool:
         """Returns true if the workloads are those that the Performance page describes."""
-        changed = self.match or self.no_etcd or self.scale != 1 or (self.link_delay, self.fsync_delay) != (None, None)
+        changed = self.no_etcd or self.scale != 1 or (self.link_delay, self.fsync_delay) != (None, None)
+        return self.command == "report" and not changed
+
+    def is_standard(self) -> bool:
+        """Returns true if the run also has all rows, at full length."""
         is_long_enough = self.rounds >= PAGE_ROUNDS and self.seconds >= PAGE_SECONDS
-        return self.command == "report" and is_long_enough and not changed
+        return self.is_comparable() and is_long_enough and not self.match
 
 
 def file(text: str) -> Path:
@@ -56,7 +60,8 @@ def parse(commands: dict[str, list[str]]) -> Options:
     """Parses the process's arguments. `commands` has the section names of each command."""
     parser = argparse.ArgumentParser(
         description="Benchmarks kelson against etcd. A complete `report`, the default command, rewrites the\n"
-        "Performance page. `page` rewrites it from saved results. See benches/README.md.",
+        "Performance page. `page` rewrites it from saved results, and `page --only` updates\n"
+        "the rows of a partial run. See benches/README.md.",
         epilog="sections:\n" + "\n".join(f"  {name:12}{', '.join(names)}" for name, names in commands.items()),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -87,6 +92,6 @@ def parse(commands: dict[str, list[str]]) -> Options:
     options = Options(**vars(parser.parse_args()))
     if min(options.rounds, options.seconds, options.scale) <= 0:
         parser.error("--rounds, --seconds and --scale must be positive")
-    if unknown := set(options.only) - set(commands.get(options.command, [])):
+    if unknown := set(options.only) - set(commands.get(options.command, commands["report"])):
         parser.error(f"{options.command} has no section {', '.join(sorted(unknown))}; see --help")
     return options

@@ -6,16 +6,19 @@ from pathlib import Path
 from statistics import median
 
 from . import plots, tables
-from .results import CPU, MEMORY, P50, RATE, TIME, Result, Row
+from .results import CPU, MEMORY, P50, RATE, TIME, Result, Row, Table
 from .sections import REPORT, kubernetes
 
+FILES = ("docs/src/performance.md", "README.md")
+BLOCK = re.compile(r"(<!-- report: (\S+) -->)(.*?)(<!-- /report -->)", re.DOTALL)
+NEVER_AHEAD = "etcd is ahead in no row of this run."
 SERVERS = ("etcd", "kelson")
 PLOTS = {"latency": P50, "cpu": CPU, "catch-up": TIME}
 # The README's rows: a section, a metric and a pattern for the row's name.
 HEADLINES = [
     ("latency", P50, "Put, 16 clients at the leader, 1 ms"),
     ("latency", P50, "Put, 16 clients at the leader, 15 ms"),
-    ("kubernetes", kubernetes.CPU_SHARE, "Kubernetes"),
+    ("kubernetes", kubernetes.CPU_SHARE, "Kubernetes, 500 writes a second, plain"),
     ("cpu", CPU, "Put, 100 clients, three members"),
     ("storage", MEMORY, "Idle with .* keys"),
     ("storage", MEMORY, "Idle and empty"),
@@ -59,15 +62,19 @@ def etcd_ahead(results: dict[str, Result]) -> str:
     for result in results.values():
         for metric, table in result.tables.items():
             ahead += [f"- {label(metric, name)}" for name, row in table.items() if is_etcd_ahead(metric, row)]
-    return "\n".join(ahead) or "etcd is ahead in no row of this run."
+    return "\n".join(ahead) or NEVER_AHEAD
+
+
+def headline(metric: str, name: str, row: Row) -> list[str]:
+    medians = (tables.number(median(row[server])) for server in SERVERS)
+    return [label(metric, name), *medians, tables.ratio(row, "etcd")]
 
 
 def headlines(results: dict[str, Result]) -> str:
     rows = []
     for section, metric, pattern in HEADLINES:
         ((name, row),) = (item for item in results[section].tables[metric].items() if re.match(pattern, item[0]))
-        medians = (tables.number(median(row[server])) for server in SERVERS)
-        rows.append([label(metric, name), *medians, tables.ratio(row, "etcd")])
+        rows.append(headline(metric, name, row))
     return tables.markdown(["Measurement", *SERVERS, "kelson ÷ etcd"], rows)
 
 
@@ -82,17 +89,29 @@ def describe(results: dict[str, Result]) -> str:
     )
 
 
+def plot(root: Path, section: str, table: Table) -> str:
+    """Draws a section's chart, and returns the Markdown that shows it."""
+    picture = f"pictures/performance-{section}.svg"
+    plots.draw(root / "docs/src" / picture, PLOTS[section], table)
+    return f"![Bar chart of the next table]({picture})"
+
+
+def read_blocks(root: Path) -> dict[str, str]:
+    return {found[2]: found[3].strip() for name in FILES for found in BLOCK.finditer((root / name).read_text())}
+
+
+def write_blocks(root: Path, blocks: dict[str, str]) -> None:
+    for path in (root / name for name in FILES):
+        path.write_text(BLOCK.sub(lambda found: f"{found[1]}\n\n{blocks[found[2]]}\n\n{found[4]}", path.read_text()))
+        print(f"wrote {path}", file=sys.stderr)
+
+
 def write(results: dict[str, Result], root: Path) -> None:
     plots.require_library()
     blocks = {"setup": describe(results), "etcd-ahead": etcd_ahead(results), "headlines": headlines(results)}
     for name, result in results.items():
         parts = [tables.render(metric, table, SERVERS) for metric, table in result.tables.items()]
         if name in PLOTS:
-            picture = f"pictures/performance-{name}.svg"
-            plots.draw(root / "docs/src" / picture, PLOTS[name], result.tables[PLOTS[name]])
-            parts.insert(0, f"![Bar chart of the next table]({picture})")
+            parts.insert(0, plot(root, name, result.tables[PLOTS[name]]))
         blocks[name] = "\n\n".join(parts)
-    marked = re.compile(r"(<!-- report: (\S+) -->).*?(<!-- /report -->)", re.DOTALL)
-    for path in (root / "docs/src/performance.md", root / "README.md"):
-        path.write_text(marked.sub(lambda found: f"{found[1]}\n\n{blocks[found[2]]}\n\n{found[3]}", path.read_text()))
-        print(f"wrote {path}", file=sys.stderr)
+    write_blocks(root, blocks)

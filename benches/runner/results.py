@@ -9,6 +9,7 @@ from pathlib import Path
 P50, P99 = "Median latency, ms", "p99 latency, ms"
 CPU, RATE = "CPU per operation, µs", "Operations per second"
 TIME, MEMORY, DISK = "Time, s", "Memory, MB", "Disk space, MB"
+CPU_TIME = "CPU time, ms"
 
 # A section yields a metric, a row name and a value for each measurement.
 Samples = Iterator[tuple[str, str, float]]
@@ -27,6 +28,9 @@ class Result:
     seconds: float
     tables: dict[str, Table] = field(default_factory=dict)
     failures: list[str] = field(default_factory=list)
+    # The rows have their standard workloads, although the run may be short or leave rows out.
+    is_comparable: bool = False
+    match: str = ""
 
     def add(self, server: str, metric: str, row: str, value: float) -> None:
         self.tables.setdefault(metric, {}).setdefault(row, {}).setdefault(server, []).append(value)

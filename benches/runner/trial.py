@@ -59,7 +59,7 @@ class Trial:
             yield members
 
     def generator(self, member: Member, arguments: str) -> contextlib.AbstractContextManager[subprocess.Popen[bytes]]:
-        common = ["--json", "--incompressible", f"--endpoint={member.endpoint}"]
+        common = ["--json", "--incompressible", f"--endpoint={member.endpoint}", *member.load_flags]
         return host.background(self.options.load, *common, *arguments.split())
 
     def load(self, member: Member, arguments: str) -> Report:

@@ -6,9 +6,8 @@ import signal
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from pathlib import Path
 
-from .. import host
+from .. import tls
 from ..cluster import REQUEST_ERRORS, TIMEOUT_SECONDS, Member, encode, form
 from ..results import Samples
 from ..trial import Trial
@@ -38,22 +37,6 @@ def keep_alive(member: Member) -> None:
     response = member.call("lease/keepalive", CALL_TIMEOUT_SECONDS, ID=LEASE)
     if "TTL" not in response.get("result", {}):
         raise ConnectionError(f"lease/keepalive: {response}")
-
-
-def use_mutual_tls(members: list[Member], directory: Path) -> None:
-    ca = directory / "ca"
-    peer = directory / "peer"
-    request = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256"
-    host.run(*request.split(), "-subj", "/CN=ca", "-keyout", f"{ca}.key", "-out", ca)
-    host.run(
-        *request.split(),
-        *("-subj", "/CN=peer", "-keyout", f"{peer}.key", "-out", peer, "-CA", ca, "-CAkey", f"{ca}.key"),
-        *("-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE"),
-    )
-    for member in members:
-        member.peer_url = member.peer_url.replace("http:", "https:")
-        member.flags += [f"--peer-cert-file={peer}", f"--peer-key-file={peer}.key"]
-        member.flags += [f"--peer-trusted-ca-file={ca}", "--peer-client-cert-auth"]
 
 
 def measure(leader: Member, survivors: list[Member], fault: signal.Signals) -> tuple[float, int]:
@@ -98,7 +81,7 @@ def measure(leader: Member, survivors: list[Member], fault: signal.Signals) -> t
 
 def failed_leader(trial: Trial) -> Samples:
     with trial.members(3) as members:
-        use_mutual_tls(members, members[0].data.parent)
+        tls.secure_peers(members, trial.directory)
         form(members)[0].call("lease/grant", ID=LEASE, TTL=3600)
         for row, (fault, count) in FAULTS.items():
             for _ in range(trial.scaled(count) if trial.wants(row) else 0):

@@ -1,4 +1,4 @@
-"""A model of the load that Kubernetes puts on three members, at fixed rates.
+"""A model of the load that Kubernetes puts on three members per node, for `scaling` and `soak`.
 
 Each of three API servers uses one member and has a third of the objects and requests. Three watchers
 receive every change of a node or Pod with its previous value, as the API servers' caches would.
@@ -20,7 +20,6 @@ from ..trial import Report, Trial
 
 CPU_SHARE, EVENT_DELAY = "CPU, % of one core", "Event delay, ms"
 API_SERVERS = 3
-NODES = 5000
 WARM_UP_SECONDS = 1
 PERIODS = 12
 # Every client of the guarded updates needs a key of its own.
@@ -76,7 +75,7 @@ def event_delays_ms(reports: list[tuple[str, Report]], name: str) -> tuple[float
     return median(delay["p50"] for delay in delays) / 1000, max(delay["p99"] for delay in delays) / 1000
 
 
-def fixed_rate(trial: Trial, nodes: int = NODES) -> Samples:
+def fixed_rate(trial: Trial, nodes: int) -> Samples:
     nodes, seconds, seeds = trial.scaled(nodes), PERIODS * trial.options.seconds, itertools.count()
     if not trial.wants(row := f"Kubernetes load of {nodes:,} nodes"):
         return

@@ -10,7 +10,7 @@ from ..results import DISK, MEMORY, TIME, Samples
 from ..trial import Trial
 from .catch_up import join
 from .kubernetes import CPU_SHARE
-from .large import join_against_copy, large_members
+from .large import TIMEOUT_SECONDS, join_against_copy, large_members
 from .latency import quantiles
 
 VALUE_BYTES = 12_000
@@ -21,6 +21,8 @@ POD_LIKE = f"{INCOMPRESSIBLE} --pod-like"
 FILL = "--batch 1 --clients 128 --scattered"
 CHURN_KEYS, UPDATES_PER_SECOND = 170_000, 1000
 COMPACTIONS, PERIODS_PER_COMPACTION = 4, 15
+# The period of `report` is five times that of `churn`.
+REPORT_PERIODS_PER_COMPACTION = 3
 HISTORY_KEYS, HISTORY_MEMORY_LIMIT = 1_250_000, "2GiB"
 
 
@@ -29,8 +31,8 @@ def list_keys(trial: Trial, member: Member, keys: int) -> float:
     return trial.once(member, f"range-full --keys-only --keys {keys} {PREFIX}")
 
 
-def updates(trial: Trial, member: Member, keys: int, values: str) -> Samples:
-    interval = PERIODS_PER_COMPACTION * trial.options.seconds
+def updates(trial: Trial, member: Member, keys: int, values: str, periods: int = PERIODS_PER_COMPACTION) -> Samples:
+    interval = periods * trial.options.seconds
     seconds, rate = COMPACTIONS * interval, min(UPDATES_PER_SECOND, trial.scaled(UPDATES_PER_SECOND))
     arguments = f"churn --prev-kv --keys {keys} {values} --rate {rate} --seconds {seconds} --warm-up 0 --seed 2"
     revision, lists = member.revision(), []
@@ -82,6 +84,22 @@ def compressible(trial: Trial) -> Samples:
 
 def incompressible(trial: Trial) -> Samples:
     return churn(trial, INCOMPRESSIBLE)
+
+
+def captured(trial: Trial) -> Samples:
+    """Measures only the updates of `churn`, with Pods that an API server wrote."""
+    keys = trial.scaled(CHURN_KEYS)
+    values = f"{PREFIX} --objects pods"
+    if not trial.wants(row := f"{keys:,} Pods under churn"):
+        return
+    with trial.members(1) as (member,):
+        member.timeout_seconds = TIMEOUT_SECONDS
+        member.start()
+        trial.fill(member, keys, f"{values} {FILL}")
+        trial.settle()
+        for metric, name, value in updates(trial, member, keys, values, REPORT_PERIODS_PER_COMPACTION):
+            if metric in (DISK, MEMORY, CPU_SHARE):
+                yield metric, f"{row}, {name.lower()}", value
 
 
 def history(trial: Trial) -> Samples:
