@@ -51,6 +51,8 @@ pub struct AppendRequest {
     pub committed: ::core::option::Option<LogId>,
     #[prost(message, repeated, tag = "5")]
     pub entries: ::prost::alloc::vec::Vec<Entry>,
+    #[prost(bool, tag = "6")]
+    pub is_commit_notice: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AppendResponse {
@@ -62,6 +64,8 @@ pub struct AppendResponse {
     pub higher: ::core::option::Option<Ballot>,
     #[prost(bool, tag = "4")]
     pub watched: bool,
+    #[prost(bool, tag = "5")]
+    pub accepts_commit_notices: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VoteRequest {

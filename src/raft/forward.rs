@@ -13,9 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use openraft::errors::{ClientWriteError, RaftError};
-use tokio::task::coop::unconstrained;
 
 use super::batcher::{Batcher, Delivery};
 use super::error::Error;
@@ -23,7 +21,7 @@ use super::guards::divergence::DivergenceGuard;
 use super::guards::entry_format;
 use super::leadership::LeaderTracker;
 use super::reads::Reads;
-use super::replica::Replica;
+use super::replica::{Replica, submit_append};
 use super::transport::codec;
 use super::{Leadership, metrics};
 use crate::persist::raft_types::{Proposal, TypeConfig, Vote};
@@ -254,7 +252,8 @@ impl Proposer {
         let Some(vote) = self.replica.log_store.vote() else { return };
         // A response must never make this member follow a different leader or term.
         let committed = committed.filter(|committed| vote == Vote::new_committed(committed.term, leader));
-        if committed.is_none() {
+        // The commit notice usually arrives first.
+        if committed.map(codec::decode_log_id) <= self.replica.log_store.committed() {
             return;
         }
         let request =
@@ -262,8 +261,7 @@ impl Proposer {
         if let Ok(request) = codec::decode_append(request)
             && self.divergence_guard.check_append(&request).is_ok()
         {
-            // One poll enqueues the request, and the response is not needed.
-            drop(unconstrained(self.replica.raft.append_entries(request)).now_or_never());
+            submit_append(&self.replica.raft, request);
         }
     }
 }

@@ -4,6 +4,9 @@
 //! thesis, §10.2.2). This keeps the link and the follower's disk busy, and a slow follower delays
 //! no other. Heartbeats use the control connection, so that they never queue behind a megabyte of
 //! entries.
+//!
+//! A *commit notice* is a request that only announces the commit index, and gets no response. Each
+//! one follows an entry, so the limit on entries in flight also bounds the notices.
 
 use std::collections::VecDeque;
 use std::future::{Future, pending, poll_fn, ready};
@@ -171,8 +174,8 @@ struct Window {
     total_bytes: usize,
     /// The last entry sent.
     newest: Option<LogId>,
-    /// The last commit position sent.
-    committed: Option<LogId>,
+    /// True once the follower has reported on this stream that it knows commit notices.
+    accepts_commit_notices: bool,
     /// True once the request stream has ended.
     is_closed: bool,
 }
@@ -196,13 +199,18 @@ impl InFlight {
         }
     }
 
-    fn on_sent(&self, request: &peer::AppendRequest) {
-        let bytes = codec::payload_bytes(request);
+    /// Records a request. Turns it into a commit notice if its response would repeat an earlier one.
+    fn on_send(&self, request: &mut peer::AppendRequest) {
+        let last = codec::last_log_id(request);
         let mut window = self.window.lock();
+        request.is_commit_notice = window.accepts_commit_notices && request.entries.is_empty() && last == window.newest;
+        if request.is_commit_notice {
+            return;
+        }
+        let bytes = codec::payload_bytes(request);
         window.request_sizes.push_back(bytes);
         window.total_bytes += bytes;
-        window.newest = window.newest.max(codec::last_log_id(request));
-        window.committed = window.committed.max(request.committed.map(codec::decode_log_id));
+        window.newest = window.newest.max(last);
     }
 
     /// Records the end of the request stream.
@@ -210,16 +218,10 @@ impl InFlight {
         self.window.lock().is_closed = true;
     }
 
-    /// Returns true if another response will arrive: for a request in flight, or for the upcoming
-    /// request that announces `committed`.
-    fn expects_more(&self, committed: Option<LogId>) -> bool {
-        let window = self.window.lock();
-        !window.request_sizes.is_empty() || (!window.is_closed && window.committed < committed)
-    }
-
     /// Releases the oldest request, and returns the last entry sent.
-    fn on_response(&self) -> Option<LogId> {
+    fn on_response(&self, response: &peer::AppendResponse) -> Option<LogId> {
         let mut window = self.window.lock();
+        window.accepts_commit_notices = response.accepts_commit_notices;
         if let Some(bytes) = window.request_sizes.pop_front() {
             window.total_bytes -= bytes;
         }
@@ -352,8 +354,8 @@ where
                     in_flight.close();
                     return None;
                 };
-                let request = codec::encode_append(peer.envelope().filter(|_| is_first), request);
-                in_flight.on_sent(&request);
+                let mut request = codec::encode_append(peer.envelope().filter(|_| is_first), request);
+                in_flight.on_send(&mut request);
                 Some((request, (input, false)))
             }
         })
@@ -399,7 +401,7 @@ impl FollowerProgress {
             let (now, committed) = (self.peer.now(), self.log_store.committed());
             let is_report_due =
                 self.reported_at.is_none_or(|reported_at| now.saturating_sub(reported_at) >= PROGRESS_REPORT_INTERVAL);
-            if is_report_due || matching > committed || !self.in_flight.expects_more(committed) {
+            if is_report_due || matching > committed || self.in_flight.is_empty() {
                 self.reported_at = Some(now);
                 return Some(Ok(Ok(matching)));
             }
@@ -437,7 +439,7 @@ async fn next_response(
         }
         return Some(match response {
             Ok(response) => {
-                let newest = in_flight.on_response();
+                let newest = in_flight.on_response(&response);
                 peer.record_response();
                 validate_response(peer, response, newest)
             }
@@ -830,19 +832,6 @@ mod tests {
         let raft_timeout = Duration::from_millis(400);
         let timeout = vote_timeout(&RPCOption::new(raft_timeout));
         assert!(timeout < raft_timeout && timeout > raft_timeout / 10 * 9, "{timeout:?}");
-    }
-
-    #[test]
-    fn response_is_expected_for_in_flight_request_or_unsent_commit() {
-        let (in_flight, id) = (InFlight::default(), |index| Some(log_id(1, index)));
-        assert!(!in_flight.expects_more(None));
-        in_flight.on_sent(&peer::AppendRequest { committed: id(4).map(codec::encode_log_id), ..Default::default() });
-        assert!(in_flight.expects_more(id(4)), "a request is in flight");
-        in_flight.on_response();
-        assert!(!in_flight.expects_more(id(4)));
-        assert!(in_flight.expects_more(id(5)), "the commit is not announced yet");
-        in_flight.close();
-        assert!(!in_flight.expects_more(id(5)), "the stream is closed");
     }
 
     #[tokio::test]

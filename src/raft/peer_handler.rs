@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
-use futures_util::{FutureExt, Stream, StreamExt};
+use futures_util::{Stream, StreamExt};
 use openraft::raft::AppendEntriesRequest;
-use tokio::task::coop::unconstrained;
 
 use super::error::Error;
 use super::guards::superseded;
 use super::membership::{self, from_wire};
 use super::network::CHUNK_TIMEOUT;
+use super::replica::submit_append;
 use super::snapshot_install::read_on_own_thread;
 use super::transport::codec::{self, Malformed};
 use super::{Leadership, Node};
@@ -53,8 +53,8 @@ pub(super) fn confirm_secret(own: u64, request: &peer::ConfirmRequest) -> peer::
 }
 
 impl Node {
-    /// Handles a leader's AppendEntries stream and returns the responses in order. The caller must
-    /// have admitted the first message.
+    /// Handles a leader's AppendEntries stream and returns the responses in order. Commit notices
+    /// get none. The caller must have admitted the first message.
     pub fn handle_append_stream(
         &self,
         requests: impl Stream<Item = peer::AppendRequest> + Send + 'static,
@@ -67,9 +67,10 @@ impl Node {
             }
             identity.check_term(request.vote.as_ref())?;
             let bytes = request.entries.iter().map(|entry| entry.payload.len() as u64).sum::<u64>();
+            let is_commit_notice = request.is_commit_notice;
             let request = codec::decode_append(request)?;
             divergence_guard.check_append(&request)?;
-            Ok::<_, Rejection>((request, bytes))
+            Ok::<_, Rejection>((request, bytes, is_commit_notice))
         };
         let requests = requests.map(to_append).take_while(|request| {
             if let Err(error) = request {
@@ -78,10 +79,19 @@ impl Node {
             std::future::ready(request.is_ok())
         });
         let disk_space = self.replica.storage.disk_space.clone();
+        let raft = self.replica.raft.clone();
         let requests = Box::pin(requests.filter_map(move |request| {
+            let request = match request {
+                // openraft has queued the earlier requests by the time that it polls for this one.
+                Ok((notice, _, true)) => {
+                    submit_append(&raft, notice);
+                    None
+                }
+                request => request.ok(),
+            };
             let disk_space = disk_space.clone();
             async move {
-                let (request, bytes) = request.ok()?;
+                let (request, bytes, _) = request?;
                 disk_space.admit_from_peer(bytes).await;
                 Some(request)
             }
@@ -281,8 +291,7 @@ impl Node {
         let is_from_leader = vote.committed && vote.leader_id.voted_for != self.replica.identity.member_id;
         if is_from_leader && self.replica.log_store.vote() == Some(vote) {
             let request = AppendEntriesRequest { vote, prev_log_id: None, leader_commit: None, entries: Vec::new() };
-            // One poll enqueues the request, and the response is not needed.
-            drop(unconstrained(self.replica.raft.append_entries(request)).now_or_never());
+            submit_append(&self.replica.raft, request);
         }
     }
 

@@ -5,8 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
+use openraft::raft::AppendEntriesRequest;
+use tokio::task::coop::unconstrained;
 use tokio::time::timeout;
 
 use super::applier::Applier;
@@ -180,4 +183,11 @@ impl Replica {
     pub fn is_rolled_back(&self) -> bool {
         self.peers.acks().own_rollback().is_some()
     }
+}
+
+/// Queues a request without entries, and discards its response. The request is dropped if Raft's
+/// queue is full, because the leader's next message supersedes it.
+pub(super) fn submit_append(raft: &Raft, request: AppendEntriesRequest<raft_types::TypeConfig>) {
+    // One poll enqueues the request.
+    drop(unconstrained(raft.append_entries(request)).now_or_never());
 }

@@ -69,7 +69,14 @@ async fn spoofed_peer_requests_are_rejected() {
             let id = |index| Some(peer::LogId { term, index });
             let entries = vec![peer::Entry { term, index: last + 1, kind: 1, payload: grant_for_ever() }];
             let previous = Some(peer::LogId { term: node.status().term, index: last });
-            let append = peer::AppendRequest { envelope, vote, previous, committed: id(last + 1), entries };
+            let append = peer::AppendRequest {
+                envelope,
+                vote,
+                previous,
+                committed: id(last + 1),
+                entries,
+                ..Default::default()
+            };
             let head = peer::SnapshotHead { envelope, vote, last: id(last + 9), bytes: 0 };
             let stands = Some(peer::Ballot { committed: false, ..ballot });
             let remove = pb::MemberRemoveRequest { id: ids[1] };

@@ -124,7 +124,14 @@ async fn claim(client: &mut PeerClient<Channel>, envelope: Envelope, term: u64) 
     let leads = Some(Ballot { term, member_id: id, committed: true });
     let vote = VoteRequest { envelope, vote: stands, last, leadership_transfer: true, pre_vote: false };
     let entry = Entry { term, index: 1, kind: 0, payload: bytes::Bytes::new() };
-    let append = AppendRequest { envelope, vote: leads, previous: None, committed: last, entries: vec![entry] };
+    let append = AppendRequest {
+        envelope,
+        vote: leads,
+        previous: None,
+        committed: last,
+        entries: vec![entry],
+        ..Default::default()
+    };
     let heartbeat = AppendRequest { entries: Vec::new(), ..append.clone() };
     let transfer = TransferLeaderRequest { envelope, from_leader: leads, to_member: id, last };
     [

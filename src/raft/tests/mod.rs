@@ -1,5 +1,6 @@
 //! Runs openraft's storage conformance suite, and tests a complete in-memory node.
 
+mod append_stream;
 mod assumptions;
 mod files;
 mod forward;

@@ -67,6 +67,7 @@ pub fn encode_append(
         previous: request.prev_log_id.map(encode_log_id),
         committed: request.leader_commit.map(encode_log_id),
         entries,
+        is_commit_notice: false,
     }
 }
 
@@ -78,6 +79,9 @@ fn encode_entry(entry: Entry) -> peer::Entry {
 /// Decodes an AppendEntries request. Fails on an invalid vote, log ID or entry, or if the entries
 /// are not consecutive.
 pub fn decode_append(request: peer::AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, Malformed> {
+    if request.is_commit_notice && !request.entries.is_empty() {
+        return Err(Malformed("a commit notice with entries".to_owned()));
+    }
     let entries = request.entries.into_iter().map(decode_entry).collect::<Result<Vec<_>, _>>()?;
     let (previous, committed) = (request.previous.map(decode_log_id), request.committed.map(decode_log_id));
     // Entries must be consecutive, so checking the first and the last suffices.
@@ -121,7 +125,7 @@ pub fn payload_bytes(request: &peer::AppendRequest) -> usize {
 /// Encodes an AppendEntries response. The protocol has no conflict hints, so the leader finds the
 /// last common entry by binary search.
 pub fn encode_append_response(result: AppendResult<TypeConfig>) -> peer::AppendResponse {
-    let response = peer::AppendResponse { watched: true, ..Default::default() };
+    let response = peer::AppendResponse { watched: true, accepts_commit_notices: true, ..Default::default() };
     match result {
         Ok(matching) => peer::AppendResponse { matching: matching.map(encode_log_id), ..response },
         Err(AppendError::Conflict { log_id: at, .. }) => {
@@ -237,6 +241,10 @@ mod tests {
         let previous = Some(peer::LogId { term: 1, index: 0 });
         let request = |entries| peer::AppendRequest { vote, previous, entries, ..Default::default() };
         assert!(decode_append(request(vec![entry(2, 0)])).is_err(), "a gap after the previous entry");
+        assert!(
+            decode_append(peer::AppendRequest { is_commit_notice: true, previous: None, ..request(vec![entry(0, 0)]) })
+                .is_err()
+        );
         let headless = peer::AppendRequest { previous: None, ..request(vec![entry(1, 0)]) };
         assert!(decode_append(headless).is_err(), "a gap at the start of the log");
         assert!(decode_append(request(vec![entry(1, 0), entry(2, 0)])).is_ok());
