@@ -16,7 +16,7 @@ use futures_util::{Stream, TryStreamExt, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::base::pending_io::PendingIo;
 use crate::persist::raft_format::{self, Stored, encode};
@@ -41,6 +41,8 @@ pub struct LogStore {
     vote_interceptor: Arc<OnceLock<mpsc::Sender<PendingVote>>>,
     /// The disk operations with which a member catches up: log reads and snapshot transfers.
     pub(super) catch_up_io: PendingIo,
+    /// Signalled when a membership entry is appended.
+    pub(super) membership_appended: Arc<Notify>,
     /// This member's ID and its takeover, if it has started on a provisional import.
     import: Option<(u64, Arc<Takeover>)>,
     #[cfg(feature = "simulation")]
@@ -125,6 +127,7 @@ impl LogStore {
             cache: Arc::new(Mutex::new(cache)),
             vote_interceptor: Arc::default(),
             catch_up_io: PendingIo::default(),
+            membership_appended: Arc::default(),
             import: None,
             #[cfg(feature = "simulation")]
             observer: None,
@@ -361,6 +364,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
+        if entries.iter().any(|entry| matches!(entry.payload, EntryPayload::Membership(_))) {
+            self.membership_appended.notify_one();
+        }
         if let (Some(first), Some(last)) = (entries.first(), entries.last()) {
             let mut cache = self.cache.lock();
             let before = cache.last.replace(last.log_id);

@@ -403,6 +403,7 @@ impl FollowerProgress {
                 self.reported_at.is_none_or(|reported_at| now.saturating_sub(reported_at) >= PROGRESS_REPORT_INTERVAL);
             if is_report_due || matching > committed || self.in_flight.is_empty() {
                 self.reported_at = Some(now);
+                self.peer.record_heartbeat(now);
                 return Some(Ok(Ok(matching)));
             }
         }

@@ -56,10 +56,15 @@ pub struct Options {
 /// down, so that their sum starts at one election timeout, as in etcd.
 pub(super) fn raft_config(options: &Options, cluster_id: u64) -> openraft::Config {
     let election_timeout_max = (options.election_timeout_ms * 6 / 10).max(2);
+    let election_timeout_min = (options.election_timeout_ms * 4 / 10).max(1);
+    // openraft requires the longest gap between heartbeats to stay below the minimum timeout.
+    let heartbeat_slack = election_timeout_min.saturating_sub(options.heartbeat_interval_ms);
     openraft::Config {
         cluster_name: format!("{cluster_id:x}"),
         heartbeat_interval: options.heartbeat_interval_ms,
-        election_timeout_min: (options.election_timeout_ms * 4 / 10).max(1),
+        // An entry that was sent this recently, and is acknowledged, replaces a heartbeat.
+        heartbeat_min_interval: Some(options.heartbeat_interval_ms.min(heartbeat_slack) / 2),
+        election_timeout_min,
         election_timeout_max,
         // This would also pause replication and cancel snapshots as soon as the lease lapses, so a
         // brief stall would depose the leader. `leadership` withholds only the heartbeats, and later.

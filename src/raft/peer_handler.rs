@@ -2,7 +2,7 @@
 //! accepted the message.
 
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -131,18 +131,18 @@ impl Node {
         let request: AppendEntriesRequest<TypeConfig> = codec::decode_append(request)?;
         self.divergence_guard.check_append(&request).map_err(Rejection::from)?;
         let (vote, previous, is_heartbeat) = (request.vote, request.prev_log_id, request.entries.is_empty());
-        let mut results = Box::pin(self.replica.raft.stream_append(futures_util::stream::iter([request]).boxed()));
+        let mut response = pin!(self.replica.raft.append_entries(request));
         // Stay well below the heartbeat interval, which is how long the leader waits.
         let disk_wait = Duration::from_millis(self.replica.options.heartbeat_interval_ms) / 4;
-        let mut result = tokio::time::timeout(disk_wait, results.next()).await.ok();
+        let mut result = tokio::time::timeout(disk_wait, &mut response).await.ok();
         if result.is_none() && is_heartbeat && self.has_durable_log(vote, previous).await {
-            result = Some(Some(Ok(Ok(previous))));
+            result = Some(Ok(Ok(previous)));
         }
         let result = match result {
             Some(result) => result,
-            None => results.next().await,
+            None => response.await,
         };
-        let result = result.ok_or(Error::Stopped)?.map_err(|error| Error::Fatal(error.to_string()))?;
+        let result = result.map_err(|error| Error::Fatal(error.to_string()))?;
         if result.is_ok() {
             self.tracker.record_leader_contact();
         }

@@ -26,6 +26,7 @@ impl Node {
     /// Keeps [`Node::leadership`] up to date, and checks for fatal conditions.
     pub(super) async fn run_leadership(self: Arc<Self>) {
         let mut metrics = self.replica.raft.server_metrics();
+        let mut votes = self.replica.raft.watch_vote_progress();
         let interval = Duration::from_millis(self.replica.options.heartbeat_interval_ms).min(POLL_INTERVAL_MAX);
         let mut reported = ReportedLeader::default();
         let mut unsettled_since = None;
@@ -46,8 +47,17 @@ impl Node {
             if let Some(reason) = self.failure() {
                 self.exit.fail_with(reason);
             }
-            // A follower's `last_leader_contact` changes with every request.
+            // A follower's `last_leader_contact` changes with every request. Outside of a membership
+            // change, it therefore waits for the causes of the other changes.
+            let is_following = self.tracker.leader_peer().is_some();
             let changed = async {
+                if is_following && seen.membership_config == seen.committed_membership_config {
+                    return tokio::select! {
+                        biased;
+                        vote = votes.changed() => vote.ok(),
+                        () = self.replica.log_store.membership_appended.notified() => Some(()),
+                    };
+                }
                 while metrics.changed().await.is_ok() {
                     let current = metrics.borrow_watched().clone();
                     if (RaftServerMetrics { last_leader_contact: seen.last_leader_contact, ..current }) != seen {

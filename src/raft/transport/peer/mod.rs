@@ -359,8 +359,8 @@ impl Peer {
         self.metrics.round_trip_seconds.observe(took.as_secs_f64());
     }
 
-    /// Records that a heartbeat is being sent, and warns if it is late. A late heartbeat means that
-    /// the local member is overloaded, not the peer.
+    /// Records that a heartbeat is being sent, or that an acknowledged entry replaces it. Warns if it
+    /// is late, which means that the local member is overloaded, not the peer.
     pub fn record_heartbeat(&self, now: Duration) {
         let before = self.last_heartbeat_ms.swap(now.as_millis() as u64 + 1, Ordering::Relaxed);
         let gap = now.saturating_sub(Duration::from_millis(before.saturating_sub(1)));
