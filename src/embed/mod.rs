@@ -114,8 +114,13 @@ impl PeerDial {
 
 impl Dial for PeerDial {
     fn dial<'a>(&'a self, url: &'a Url) -> transport::DialFuture<'a> {
+        self.dial_observed(url, &|| ())
+    }
+
+    fn dial_observed<'a>(&'a self, url: &'a Url, on_refusal: transport::OnRefusal<'a>) -> transport::DialFuture<'a> {
         Box::pin(async move {
-            let stream = transport::connect_from(self.source, url, transport::connect_timeout(self)).await?;
+            let stream =
+                transport::connect_from(self.source, url, transport::connect_timeout(self), on_refusal).await?;
             if !url.is_tls() {
                 return Ok(stream);
             }

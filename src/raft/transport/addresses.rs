@@ -56,6 +56,11 @@ impl Addresses {
         self.misses.fetch_add(1, Ordering::Relaxed);
     }
 
+    /// Returns true if a dial has reached the wrong member since the advertised URLs last changed.
+    pub fn has_missed(&self) -> bool {
+        self.misses.load(Ordering::Relaxed) > 0
+    }
+
     /// Returns all URLs in the order in which to dial them.
     pub fn dial_order(&self) -> Vec<String> {
         let mut urls = self.advertised().to_vec();

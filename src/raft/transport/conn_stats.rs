@@ -7,7 +7,7 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -35,8 +35,6 @@ pub struct ConnStats {
     disconnected_at: Mutex<Option<Instant>>,
     /// Signalled when the last connection closes.
     disconnected: Arc<Notify>,
-    /// True if the latest dial was refused at some URL, and has not connected at another.
-    pub(super) is_refused: AtomicBool,
     clock: Clock,
     metrics: Arc<Series>,
 }
@@ -50,7 +48,6 @@ impl ConnStats {
             connected_since_ms: AtomicU64::new(0),
             disconnected_at: Mutex::new(None),
             disconnected,
-            is_refused: AtomicBool::new(false),
             clock,
             metrics,
         }

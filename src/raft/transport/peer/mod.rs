@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::Stream;
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join_all};
 use parking_lot::Mutex;
 use prometheus::IntCounter;
 use tokio::sync::watch as channel;
@@ -48,6 +48,9 @@ const LATE_INTERVALS: u128 = 3;
 /// A gap of this many intervals is not lateness: this member was not the leader, or had no quorum.
 const RESUMED_INTERVALS: u128 = 10;
 
+/// The time at which a connection's latest dial was first refused, unless it has connected since.
+type RefusedAt = channel::Sender<Option<Instant>>;
+
 /// The client for one other member.
 pub struct Peer {
     /// The peer's member ID.
@@ -83,6 +86,8 @@ pub struct Peer {
     links: Option<Links>,
     clock: Clock,
     control: Connection,
+    /// The refusal of `control`.
+    refused_at: RefusedAt,
     entries: Connection,
     files: Connection,
     stats: Arc<ConnStats>,
@@ -114,8 +119,10 @@ impl Peer {
         let metrics = Arc::new(peers.metrics.peers.peer(peers.identity.member_id, id));
         metrics.known.set(1);
         let stats = Arc::new(ConnStats::new(id, peers.clock.clone(), metrics.clone(), peers.disconnected.clone()));
-        let connection =
-            || new_connection(peers.dial.clone(), addresses.clone(), Some(stats.clone()), peers.links.clone());
+        let refused_at = RefusedAt::default();
+        let connection = |refused_at| {
+            new_connection(peers.dial.clone(), addresses.clone(), Some(stats.clone()), peers.links.clone(), refused_at)
+        };
         Self {
             id,
             metrics,
@@ -131,9 +138,10 @@ impl Peer {
             is_discovered: AtomicBool::new(false),
             is_unconfirmed: AtomicBool::new(false),
             is_restore_checked: AtomicBool::new(false),
-            control: connection(),
-            entries: connection(),
-            files: connection(),
+            control: connection(refused_at.clone()),
+            refused_at,
+            entries: connection(RefusedAt::default()),
+            files: connection(RefusedAt::default()),
             stats,
             addresses,
             last_redial_at: Mutex::new(None),
@@ -344,8 +352,21 @@ impl Peer {
         if self.is_connected() || !self.is_outbound_open() {
             return false;
         }
-        let opened = tokio::time::timeout(self.response_timeout / 2, self.control.open()).await;
-        !matches!(opened, Ok(Ok(()))) && self.stats.is_refused.load(Ordering::Relaxed)
+        let grace_period = self.response_timeout / 2;
+        let mut refusals = self.refused_at.subscribe();
+        let grace = async {
+            tokio::time::timeout(grace_period, refusals.wait_for(Option::is_some)).await.ok();
+            // The steps of an election share a pending dial, so only the first one waits.
+            let refused_at = *refusals.borrow();
+            OptionFuture::from(refused_at.map(|at| tokio::time::sleep_until(at + grace_period))).await
+        };
+        let is_open = tokio::select! {
+            // A new dial must first clear the previous refusal.
+            biased;
+            opened = self.control.open() => opened.is_ok(),
+            _ = grace => self.is_connected(),
+        };
+        !is_open && self.refused_at.borrow().is_some()
     }
 
     /// Records that the peer has responded.
@@ -646,24 +667,24 @@ fn new_connection(
     addresses: Arc<Addresses>,
     stats: Option<Arc<ConnStats>>,
     links: Option<Links>,
+    refused_at: RefusedAt,
 ) -> Connection {
     Connection::new(Box::new(move || {
-        let (dial, urls, stats) = (dial.clone(), addresses.dial_order(), stats.clone());
+        let dial = dial.clone();
+        let addresses = addresses.clone();
+        let stats = stats.clone();
         let is_quiet = links.as_ref().is_some_and(|links| links.is_quiet.load(Ordering::Relaxed));
+        let refused_at = refused_at.clone();
+        refused_at.send_replace(None);
         Box::pin(async move {
-            let set_refused = |is_refused: bool| {
-                if let Some(stats) = &stats {
-                    stats.is_refused.store(is_refused, Ordering::Relaxed);
-                }
-            };
-            set_refused(false);
-            let (io, url) = dial_any(&*dial, &urls, || set_refused(true)).await.map_err(|error| {
+            let on_refusal = || refused_at.send_modify(|at| *at = at.or(Some(Instant::now())));
+            let (io, url) = dial_any(&*dial, &addresses, &on_refusal).await.map_err(|error| {
                 if !is_quiet {
                     tracing::warn!(%error, "failed to connect to a peer");
                 }
                 error.to_string()
             })?;
-            set_refused(false);
+            refused_at.send_replace(None);
             let mut stream = MeteredStream::new(io, stats);
             stream.is_tls = url.is_tls();
             Ok(stream)
@@ -699,7 +720,8 @@ pub async fn call_once<Q: UnaryRequest>(
     // Callers expect unreachable URLs, and log the failures that matter.
     let quiet_links = Links::default();
     quiet_links.set_quiet(true);
-    let connection = new_connection(dial, Arc::new(Addresses::new(urls)), None, Some(quiet_links));
+    let connection =
+        new_connection(dial, Arc::new(Addresses::new(urls)), None, Some(quiet_links), RefusedAt::default());
     connection.open().await?;
     tokio::time::timeout(timeout, connection.unary(request)).await.unwrap_or_else(|_| {
         Err(CallError::Unknown(Status::deadline_exceeded(format!("no response within {timeout:?}"))))
@@ -708,7 +730,7 @@ pub async fn call_once<Q: UnaryRequest>(
 
 /// Returns a connection to the member at `urls`, for a caller that has not started Raft yet.
 pub fn connection_to(dial: Arc<dyn Dial>, urls: Vec<String>) -> Connection {
-    new_connection(dial, Arc::new(Addresses::new(urls)), None, None)
+    new_connection(dial, Arc::new(Addresses::new(urls)), None, None, RefusedAt::default())
 }
 
 /// Builds an anonymous request, because the caller may not have joined the cluster yet, or may have

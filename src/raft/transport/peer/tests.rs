@@ -196,26 +196,54 @@ async fn concurrent_secrets_are_verified_in_one_call() {
     assert!(member.is_secret_verified(SECRET));
 }
 
-/// Refuses the host `closed`, and never connects to any other.
-struct RefusingDialer;
+/// Behaves as the host name says. Only `wrong` rejects calls.
+struct ScriptedDialer;
 
-impl Dial for RefusingDialer {
+impl Dial for ScriptedDialer {
     fn dial<'a>(&'a self, url: &'a Url) -> DialFuture<'a> {
         Box::pin(async move {
-            if url.host() == "closed" {
-                Err(std::io::ErrorKind::ConnectionRefused.into())
-            } else {
-                std::future::pending().await
+            match url.host() {
+                "closed" => return Err(std::io::ErrorKind::ConnectionRefused.into()),
+                "silent" => std::future::pending().await,
+                "slow" => tokio::time::sleep(RESPONSE_TIMEOUT_MIN).await,
+                _ => {}
             }
+            let (client_io, server_io) = duplex(1 << 16);
+            tokio::spawn(serve_empty(server_io, if url.host() == "wrong" { "9" } else { "0" }));
+            Ok(Box::new(client_io) as Box<dyn Io>)
         })
     }
 }
 
+fn peer_at(hosts: &[&str]) -> Arc<Peer> {
+    let peer_urls = hosts.iter().map(|host| format!("http://{host}:1")).collect();
+    peers(ScriptedDialer).get_or_add(2, &MemberInfo { peer_urls, ..MemberInfo::default() })
+}
+
+async fn responds(peer: &Peer) -> bool {
+    peer.call_control(Duration::from_secs(60), &peer::ConfirmRequest::default()).await.is_ok()
+}
+
 #[tokio::test]
-async fn silent_url_is_no_refusal_and_hides_no_earlier_one() {
-    for (first, is_refused) in [("http://closed:1", true), ("http://silent:2", false)] {
-        let peer_urls = vec![first.to_owned(), "http://silent:1".to_owned()];
-        let peer = peers(RefusingDialer).get_or_add(2, &MemberInfo { peer_urls, ..MemberInfo::default() });
-        assert_eq!(peer.refuses_redial().await, is_refused);
+async fn silent_url_is_no_refusal_and_hides_none() {
+    assert!(!peer_at(&["silent", "silent"]).refuses_redial().await);
+    for hosts in [["closed", "silent"], ["silent", "closed"]] {
+        let peer = peer_at(&hosts);
+        let refused = async { while !peer.refuses_redial().await {} };
+        tokio::time::timeout(Duration::from_secs(60), refused).await.expect("the refusal is noticed");
     }
+}
+
+#[tokio::test]
+async fn url_that_accepts_outweighs_silent_and_closed_ones() {
+    assert!(!peer_at(&["closed", "open"]).refuses_redial().await);
+    assert!(responds(&peer_at(&["silent", "open"])).await);
+    assert!(responds(&peer_at(&["closed", "slow"])).await);
+}
+
+#[tokio::test]
+async fn wrong_member_does_not_overtake_a_slow_url_after_a_miss() {
+    let peer = peer_at(&["wrong", "slow"]);
+    assert!(!responds(&peer).await);
+    assert!(responds(&peer).await);
 }
