@@ -7,6 +7,10 @@
 //! Raft's state is untouched until a quorum has granted the pre-vote, so a false hint needs no undo.
 //! The messages are ordinary ones: an earlier release grants them once the lease has expired.
 //!
+//! A leader that can open connections but accepts none keeps its lease, although no follower can
+//! forward to it. A member takes it for down too, once its calls have failed for several timeouts.
+//! Such a candidate still gets ordinary votes, because it may be the only one with a quorum.
+//!
 //! A firewall can make a live leader look down to a majority. That is as safe as any election,
 //! because the lease only prevents disruption (Raft thesis, §4.2.3). Reads and lease renewals
 //! confirm leadership with a quorum (`reads`), and lease expiry goes through the log.
@@ -19,15 +23,17 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::RaftError;
 use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::persist::raft_types::{Membership, TypeConfig, Vote};
 use crate::proto::peer::ConfirmRequest;
+use crate::raft::PROBE_INTERVAL;
 use crate::raft::guards::hang_monitor::HangMonitor;
 use crate::raft::leadership::LeaderTracker;
 use crate::raft::reads::is_quorum;
 use crate::raft::replica::Replica;
-use crate::raft::transport::codec;
+use crate::raft::transport::{Peer, codec};
 
 /// Delay per rank before a pre-vote. On slower links, `transport::tie_break` picks the candidate.
 const RANK_DELAY: Duration = Duration::from_millis(20);
@@ -35,21 +41,70 @@ const RANK_DELAY: Duration = Duration::from_millis(20);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(5);
 /// The delay between attempts is the time spent so far divided by this.
 const RETRY_BACKOFF_DIVISOR: u32 = 4;
+/// Response timeouts without a successful call, after which a live leader is unreachable. This
+/// outlasts a dial that began before a partition healed.
+const UNREACHABLE_RESPONSE_TIMEOUTS: u32 = 6;
 
 /// Campaigns and votes when the leader is down.
 pub(super) struct Failover {
     replica: Arc<Replica>,
     tracker: Arc<LeaderTracker>,
     hang_monitor: Arc<HangMonitor>,
+    /// The vote of a live leader that this member cannot call.
+    unreachable: Mutex<Option<Vote>>,
 }
 
 impl Failover {
     pub fn new(replica: &Arc<Replica>, tracker: &Arc<LeaderTracker>, hang_monitor: &Arc<HangMonitor>) -> Self {
-        Self { replica: replica.clone(), tracker: tracker.clone(), hang_monitor: hang_monitor.clone() }
+        Self {
+            replica: replica.clone(),
+            tracker: tracker.clone(),
+            hang_monitor: hang_monitor.clone(),
+            unreachable: Mutex::new(None),
+        }
     }
 
-    /// Keeps a connection to the leader open, and campaigns if the leader is down.
+    /// Campaigns whenever the leader is down.
     pub async fn run(&self) {
+        tokio::join!(self.run_redials(), self.run_reachability_checks());
+    }
+
+    /// Looks for a leader that is disconnected or has missed a probe, although its messages arrive.
+    async fn run_reachability_checks(&self) {
+        let mut leadership = self.tracker.watch_leadership();
+        let me = self.replica.identity.member_id;
+        while leadership.wait_for(|current| current.leader.is_some_and(|id| id != me)).await.is_ok() {
+            sleep(self.replica.election_timeout()).await;
+            if let Some(vote) = self.replica.log_store.vote()
+                && let Some(leader) = self.replica.peers.get(vote.leader_id.voted_for)
+                && !(leader.is_connected() && has_responded_within(&leader, PROBE_INTERVAL))
+            {
+                self.campaign_while_unreachable(&leader, vote).await;
+                *self.unreachable.lock() = None;
+            }
+        }
+    }
+
+    /// Returns once `leader` responds to a call, falls silent or is replaced.
+    async fn campaign_while_unreachable(&self, leader: &Peer, vote: Vote) {
+        let started = Instant::now();
+        let limit = leader.response_timeout * UNREACHABLE_RESPONSE_TIMEOUTS;
+        while self.tracker.while_led_by(leader.id, can_call(leader, limit)).await == Some(false)
+            && self.tracker.leadership().leader == Some(leader.id)
+            && self.replica.log_store.vote() == Some(vote)
+            && !has_responded_within(leader, started.elapsed())
+        {
+            if started.elapsed() >= limit {
+                *self.unreachable.lock() = Some(vote);
+                self.tracker.record_leader_down(vote.leader_id.term);
+                self.campaign(vote).await;
+            }
+            sleep(leader.response_timeout).await;
+        }
+    }
+
+    /// Keeps a connection to the leader open, and campaigns if a redial is refused.
+    async fn run_redials(&self) {
         let mut leadership = self.tracker.watch_leadership();
         loop {
             let started = Instant::now();
@@ -91,7 +146,11 @@ impl Failover {
                 request.leadership_transfer_from = Some(response.vote);
                 return raft.vote(request).await;
             }
-            let is_reachable = self.can_call(candidate.voted_for).await;
+            // Its rank must not favour a candidate to which no follower could forward.
+            let is_reachable = match peers.get(candidate.voted_for) {
+                Some(peer) => can_call(&peer, peer.heartbeat_timeout()).await,
+                None => false,
+            };
             // This member may have voted in the meantime.
             response.vote_granted = is_reachable && self.replica.log_store.vote() == Some(response.vote);
         }
@@ -106,22 +165,16 @@ impl Failover {
     /// Returns true if `vote` is that of a leader that is down. Redials it if it is disconnected.
     async fn is_down(&self, vote: Vote) -> bool {
         let Some(leader) = self.replica.peers.get(vote.leader_id.voted_for) else { return false };
+        let is_unreachable = *self.unreachable.lock() == Some(vote);
         // A leader whose lease has outlasted an older disconnection is alive behind a firewall.
-        let is_down = vote.committed
-            && leader.refuses_redial().await
-            && leader.has_disconnected_within(self.replica.election_timeout());
+        let is_down = is_unreachable
+            || (vote.committed
+                && leader.refuses_redial().await
+                && leader.has_disconnected_within(self.replica.election_timeout()));
         if is_down {
             self.tracker.record_leader_down(vote.leader_id.term);
         }
         is_down
-    }
-
-    /// Returns true if `candidate` responds. Its rank must not favour a member that can open
-    /// connections but accepts none, because no follower could forward to it.
-    async fn can_call(&self, candidate: u64) -> bool {
-        let Some(peer) = self.replica.peers.get(candidate) else { return false };
-        let request = ConfirmRequest { envelope: peer.envelope(), ..ConfirmRequest::default() };
-        peer.call_control(peer.heartbeat_timeout(), &request).await.is_ok()
     }
 
     /// Makes one attempt to succeed `leader`.
@@ -142,7 +195,7 @@ impl Failover {
         }
         tracing::info!(
             leader = format!("{:x}", leader.leader_id.voted_for),
-            "the leader refuses connections; starting an election"
+            "the leader accepts no connections; starting an election"
         );
         // Unlike a triggered election, a transfer starts only if Raft still follows this leader.
         match self.replica.raft.handle_transfer_leader(TransferLeaderRequest::new(leader, me, None)).await {
@@ -180,4 +233,14 @@ impl Failover {
         }
         true
     }
+}
+
+/// Returns true if `peer` responds to a call within `timeout`.
+async fn can_call(peer: &Peer, timeout: Duration) -> bool {
+    let request = ConfirmRequest { envelope: peer.envelope(), ..ConfirmRequest::default() };
+    peer.call_control(timeout, &request).await.is_ok()
+}
+
+fn has_responded_within(peer: &Peer, period: Duration) -> bool {
+    peer.time_since_response().is_some_and(|elapsed| elapsed < period)
 }
