@@ -100,7 +100,11 @@ impl BlockIndex {
 
     /// Returns the ordinal of `revision`, or as the error that of the next record.
     pub fn find(&self, revision: Revision) -> Result<usize, usize> {
-        match self.revisions.binary_search_by_key(&revision, |packed| self.unpack(*packed)) {
+        let mains = self.revisions.last().map_or(0, |last| last >> 32) + 1;
+        let fraction = revision.main.saturating_sub(self.first_main) as f64 / mains as f64;
+        let pos = partition_point_near(&self.revisions, fraction, |packed| self.unpack(*packed) < revision);
+        let is_listed = self.revisions.get(pos).is_some_and(|packed| self.unpack(*packed) == revision);
+        match is_listed.then_some(pos).ok_or(pos) {
             found if self.run_ends.is_empty() => found,
             Ok(run) => Ok(self.run_start(run)),
             Err(0) => Err(0),
@@ -125,7 +129,10 @@ impl BlockIndex {
 
     /// Returns the record block that holds `ordinal`.
     pub fn block_of(&self, ordinal: usize) -> usize {
-        self.blocks[..self.record_blocks].partition_point(|block| block.end_ordinal as usize <= ordinal)
+        let fraction = ordinal as f64 / self.record_count() as f64;
+        partition_point_near(&self.blocks[..self.record_blocks], fraction, |block| {
+            block.end_ordinal as usize <= ordinal
+        })
     }
 
     /// Returns the ordinals that a block covers.
@@ -194,9 +201,39 @@ impl BlockIndex {
     }
 }
 
+/// Like [`slice::partition_point`], as an exponential search from this `fraction` of `items`. Records
+/// are spread about evenly, so it misses the CPU's caches far less often than a binary search.
+fn partition_point_near<T>(items: &[T], fraction: f64, is_before: impl Fn(&T) -> bool) -> usize {
+    let mut start = ((items.len() as f64 * fraction) as usize).min(items.len());
+    let mut end = start;
+    let mut step = 1;
+    while start > 0 && !is_before(&items[start - 1]) {
+        end = start - 1;
+        start = start.saturating_sub(step);
+        step *= 2;
+    }
+    while items.get(end).is_some_and(&is_before) {
+        start = end + 1;
+        end = (end + step).min(items.len());
+        step *= 2;
+    }
+    start + items[start..end].partition_point(is_before)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn search_is_right_wherever_it_starts() {
+        for items in (0..40).map(|len| Vec::from_iter(0..len)) {
+            for point in 0..=items.len() {
+                for fraction in [-1.0, 0.0, 0.1, 0.5, 0.9, 1.0, 1e30, f64::NAN] {
+                    assert_eq!(partition_point_near(&items, fraction, |item| *item < point), point);
+                }
+            }
+        }
+    }
 
     #[test]
     fn runs_are_smaller_and_find_the_same_ordinals() {
