@@ -1,15 +1,17 @@
 //! Tests of garbage collection and transfers of files with dictionaries.
 
 use std::ops::Range;
+use std::path::Path;
 
 use super::*;
 use crate::persist::snapshot::transfer::FORMAT;
 use crate::storage::data_file::tests::{family_text, similar_value, with_large_files};
+use crate::storage::fs;
 
 fn open_large(disk: &SimDisk) -> Snapshots {
     let dir = DataFiles::open(Arc::new(disk.clone()), DIR.into(), Options::default()).unwrap();
-    let (snapshots, _) = Snapshots::scan(with_large_files(dir)).unwrap();
-    snapshots.adopt(None).unwrap();
+    let (snapshots, copies) = Snapshots::scan(with_large_files(dir)).unwrap();
+    snapshots.adopt(copies.newest.map(|stored| Manifest::open(snapshots.dir(), stored).unwrap())).unwrap();
     snapshots
 }
 
@@ -106,4 +108,40 @@ fn peer_that_reads_only_format_1_receives_etcds_format() {
     let manifest = snapshots.manifest().unwrap();
     assert!(manifest.stored.to_bytes().starts_with(b"kelsonmf\x02"));
     assert_eq!(stream_of(&manifest, 1, &[]).unwrap(), stream_of(&manifest, 0, &[]).unwrap());
+}
+
+#[test]
+fn recorded_files_of_both_formats_are_read_sent_copied_and_collected() {
+    let value_of = |key: usize| if key < 120 { similar_value(0, key) } else { key.to_string().into() };
+    let assert_has = |store: &Store, step| {
+        let all = pb::RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() };
+        let found: BTreeSet<_> = store.view().range(&all).unwrap().kvs.iter().map(|kv| kv.value().to_vec()).collect();
+        assert_eq!(found, (0..140).step_by(step).map(value_of).collect());
+    };
+    for format in [1, 2] {
+        let disk = SimDisk::new();
+        disk.create_dir_all(DIR.as_ref()).unwrap();
+        for name in ["MANIFEST", "0000000001.data"] {
+            let recorded = format!("{}/tests/fixtures/data-file-{format}/{name}", env!("CARGO_MANIFEST_DIR"));
+            fs::replace(&disk, &Path::new(DIR).join(name), &std::fs::read(recorded).unwrap()).unwrap();
+        }
+        let snapshots = open_large(&disk);
+        let received = receive(&snapshots, &stream_of(&snapshots.manifest().unwrap(), format, &[]).unwrap()).unwrap();
+        assert_eq!((received.stored.format(), received.files[0].has_dictionary()), (format, format == 2));
+
+        for (store, is_copied) in [(load(&snapshots), true), (received.load().unwrap().store, false)] {
+            assert_has(&store, 1);
+            (1..140).step_by(2).for_each(|key| delete(&store, key));
+            compact(&store);
+            drop_versions(&store);
+            let files = store.files();
+            if is_copied {
+                store.replace_files(&files, Vec::from_iter(files[0].copy_live(snapshots.dir()).unwrap()));
+            } else {
+                gc::rewrite(&store, &files, snapshots.dir()).unwrap();
+            }
+            assert!(file_bytes(&store) < files[0].bytes());
+            assert_has(&store, 2);
+        }
+    }
 }

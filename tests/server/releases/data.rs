@@ -228,8 +228,8 @@ async fn the_library_converts_a_checkpoint_that_is_the_only_copy() {
 async fn recorded_data_files_open_with_and_without_their_index() {
     let key = &["--encryption-key-file=keys"][..];
     for (name, flags) in [("plain", &[][..]), ("encrypted", key)] {
-        for has_index in [true, false] {
-            let fixture = Fixture::unpack("layout-2", name);
+        for (layout, has_index) in [("layout-2", true), ("layout-2", false), ("layout-3", true), ("layout-3", false)] {
+            let fixture = Fixture::unpack(layout, name);
             fixture.run(&[&["verify", "a"], flags].concat());
             if !has_index {
                 fs::remove_dir_all(fixture.path("a").join(INDEX)).unwrap();
