@@ -8,8 +8,8 @@
 //! | Copy | One large compressed file; the fallback | Keeps the encoding and the dictionary, so it cannot grow |
 //! | Encode again | Merges, format 1, all others | Trains a new dictionary, and is abandoned if it grows |
 //!
-//! A copied dictionary keeps fragments of compacted records, which [`defragment`] erases. That and
-//! [`decompress`] may take more space than they free.
+//! A copied dictionary keeps fragments of compacted records, which a defragmentation erases. A [`Plan`]
+//! says how much space a rewrite may take beyond what it frees.
 
 use std::io;
 use std::sync::Arc;
@@ -31,11 +31,24 @@ const TOTAL_GARBAGE_DIVISOR: u64 = 5;
 const SLACK_DIVISOR: u64 = 8;
 const SLACK_BYTES: u64 = 1 << 10;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Purpose {
+/// The reason for a rewrite.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// Drops the dead records.
     Collection,
+    /// Also replaces [stale dictionaries](DataFile::has_stale_dictionary).
     Defragmentation,
+    /// For one file that [needs it](DataFile::needs_decompression). The caller has checked the space.
     Decompression,
+}
+
+/// The settings of a rewrite.
+#[derive(Clone, Copy, Debug)]
+pub struct Plan {
+    /// The reason.
+    pub purpose: Purpose,
+    /// The most bytes by which the new files may exceed the old ones.
+    pub spare_bytes: u64,
 }
 
 /// The garbage that is worth a rewrite.
@@ -92,35 +105,23 @@ fn is_small(file: &DataFile, dir: &DataFiles) -> bool {
 /// Fails on an I/O error, which leaves the store unchanged. For a corrupt live record, see
 /// [`DataFile::copy_repaired`].
 pub fn rewrite(store: &Store, files: &[Arc<DataFile>], dir: &Arc<DataFiles>) -> io::Result<()> {
-    replace(store, files, dir, Purpose::Collection)
+    rewrite_with(store, files, dir, Plan { purpose: Purpose::Collection, spare_bytes: 0 })
 }
 
-/// Like [`rewrite`], but leaves no [stale dictionary](DataFile::has_stale_dictionary).
+/// Like [`rewrite`], for any purpose.
 ///
 /// # Errors
-/// See [`rewrite`].
-pub fn defragment(store: &Store, files: &[Arc<DataFile>], dir: &Arc<DataFiles>) -> io::Result<()> {
-    replace(store, files, dir, Purpose::Defragmentation)
-}
-
-/// Like [`rewrite`], for a file that [needs decompression](DataFile::needs_decompression).
-///
-/// # Errors
-/// See [`rewrite`].
-pub fn decompress(store: &Store, file: &Arc<DataFile>, dir: &Arc<DataFiles>) -> io::Result<()> {
-    replace(store, std::slice::from_ref(file), dir, Purpose::Decompression)
-}
-
-fn replace(store: &Store, files: &[Arc<DataFile>], dir: &Arc<DataFiles>, purpose: Purpose) -> io::Result<()> {
+/// Also fails if a stale dictionary is all that is left to remove, and its replacement lacks space.
+pub fn rewrite_with(store: &Store, files: &[Arc<DataFile>], dir: &Arc<DataFiles>, plan: Plan) -> io::Result<()> {
     let sources: Vec<_> = files.iter().map(Arc::as_ref).filter(|file| file.live_record_count() > 0).collect();
     let intact: Vec<_> = sources.iter().filter(|file| !file.is_damaged()).collect();
-    let rewritten = match rewrite_all(&sources, dir, purpose) {
+    let rewritten = match rewrite_all(&sources, dir, plan) {
         Err(error) if is_data_loss(&error) => {
             // The error may be from a new file.
             let Some(damaged) = intact.iter().find(|file| has_lost_records(file)) else { return Err(error) };
             damaged.report_damage(&error);
             dir.remove_unused();
-            return replace(store, files, dir, purpose);
+            return rewrite_with(store, files, dir, plan);
         }
         result => result?,
     };
@@ -136,14 +137,15 @@ fn has_lost_records(file: &DataFile) -> bool {
     file.verify_live().is_err_and(|error| is_data_loss(&error))
 }
 
-fn rewrite_all(files: &[&DataFile], dir: &Arc<DataFiles>, purpose: Purpose) -> io::Result<Vec<Arc<DataFile>>> {
+fn rewrite_all(files: &[&DataFile], dir: &Arc<DataFiles>, plan: Plan) -> io::Result<Vec<Arc<DataFile>>> {
     let is_compressed = files.iter().any(|file| file.meta().is_compressed);
     let is_large = matches!(files, [file] if file.meta().format() == FORMAT && !is_small(file, dir));
     let keeps_encoding = is_compressed && (is_large || !dir.compresses());
     if !keeps_encoding && !files.iter().any(|file| file.is_damaged()) {
         let live_bytes: u64 = files.iter().map(|file| file.live_bytes()).sum();
         let bytes: u64 = files.iter().map(|file| file.bytes()).sum();
-        let bytes_max = bytes.min(live_bytes + live_bytes / SLACK_DIVISOR + SLACK_BYTES);
+        let bytes_max =
+            bytes.saturating_add(plan.spare_bytes).min(live_bytes + live_bytes / SLACK_DIVISOR + SLACK_BYTES);
         match encode_again(files, Writer::new(dir).limited_to(bytes_max)) {
             Err(error) if error.kind() == io::ErrorKind::StorageFull => dir.remove_unused(),
             result => return result,
@@ -151,26 +153,35 @@ fn rewrite_all(files: &[&DataFile], dir: &Arc<DataFiles>, purpose: Purpose) -> i
     }
     let mut rewritten = Vec::new();
     for file in files {
-        rewritten.extend(rewrite_alone(file, dir, purpose)?);
+        rewritten.extend(rewrite_alone(file, dir, plan)?);
     }
     if files.len() > 1 {
         // Otherwise `select` would return the same files forever.
-        rewritten.iter().for_each(|file| file.mark_unmergeable());
+        let has_dictionary = rewritten.iter().any(|file| file.has_dictionary());
+        let causes = rewritten.iter().filter(|file| file.has_dictionary() == has_dictionary);
+        causes.for_each(|file| file.mark_unmergeable());
     }
     Ok(rewritten)
 }
 
-fn rewrite_alone(file: &DataFile, dir: &Arc<DataFiles>, purpose: Purpose) -> io::Result<Vec<Arc<DataFile>>> {
+fn rewrite_alone(file: &DataFile, dir: &Arc<DataFiles>, plan: Plan) -> io::Result<Vec<Arc<DataFile>>> {
     let mut writer = Writer::new(dir);
     if file.is_damaged() && has_lost_records(file) {
         file.copy_repaired(&mut writer)?;
         return writer.finish();
     }
-    match purpose {
-        Purpose::Decompression => encode_again(&[file], writer),
-        Purpose::Defragmentation if file.has_stale_dictionary() => encode_again(&[file], writer.keeping_compression()),
-        Purpose::Defragmentation | Purpose::Collection => Ok(file.copy_live(dir)?.into_iter().collect()),
+    if plan.purpose == Purpose::Decompression {
+        return encode_again(&[file], writer);
     }
+    if plan.purpose == Purpose::Defragmentation && file.has_stale_dictionary() {
+        let bytes_max = file.bytes().saturating_add(plan.spare_bytes);
+        match encode_again(&[file], writer.keeping_compression().limited_to(bytes_max)) {
+            // Collecting all garbage first may free the space.
+            Err(error) if error.kind() == io::ErrorKind::StorageFull && file.garbage_bytes() > 0 => dir.remove_unused(),
+            result => return result,
+        }
+    }
+    Ok(file.copy_live(dir)?.into_iter().collect())
 }
 
 fn encode_again(files: &[&DataFile], mut writer: Writer) -> io::Result<Vec<Arc<DataFile>>> {

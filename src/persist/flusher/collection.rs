@@ -5,7 +5,7 @@ use std::io;
 use std::sync::{Arc, Weak};
 
 use super::Context;
-use crate::persist::gc::{self, Effort};
+use crate::persist::gc::{self, Effort, Plan, Purpose};
 use crate::storage::data_file::DataFile;
 use crate::storage::data_file::peer_records::Unfetched;
 
@@ -66,15 +66,17 @@ impl Collection {
             }
             file.weigh_records()?;
         }
+        let spare_bytes = context.disk_space.state_headroom_bytes() / HEADROOM_DIVISOR;
         let replaced = if let Some(selected) = self.select(context, &files, defragments)? {
-            let rewrite = if defragments { gc::defragment } else { gc::rewrite };
-            rewrite(store, selected, context.dir())?;
+            let purpose = if defragments { Purpose::Defragmentation } else { Purpose::Collection };
+            gc::rewrite_with(store, selected, context.dir(), Plan { purpose, spare_bytes })?;
             selected
         } else if let Some(file) = files.iter().find(|file| file.needs_decompression() && !file.is_damaged())
             && context.disk_space.can_spare(file.bytes() + file.live_record_bytes()?)
         {
-            gc::decompress(store, file, context.dir())?;
-            std::slice::from_ref(file)
+            let selected = std::slice::from_ref(file);
+            gc::rewrite_with(store, selected, context.dir(), Plan { purpose: Purpose::Decompression, spare_bytes })?;
+            selected
         } else if defragments && files.iter().any(|file| file.is_damaged() && holds_compacted_data(file)) {
             return Err(Unfetched::Unavailable.into());
         } else {

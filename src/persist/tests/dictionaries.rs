@@ -98,6 +98,15 @@ fn collection_never_takes_more_space_than_it_replaces() {
     }
     assert!(store.files().iter().all(|file| file.has_stale_dictionary()));
     assert!(gc::select(&store.files(), snapshots.dir(), Effort::Full).is_none(), "the merge is not tried forever");
+
+    let defragment = |spare_bytes| {
+        let plan = gc::Plan { purpose: gc::Purpose::Defragmentation, spare_bytes };
+        gc::rewrite_with(&store, &store.files()[..1], snapshots.dir(), plan)
+    };
+    disk.set_faults(Faults::default());
+    assert_eq!(defragment(0).unwrap_err().kind(), io::ErrorKind::StorageFull);
+    defragment(1 << 20).unwrap();
+    assert!(!store.files()[0].has_stale_dictionary());
     assert_eq!(store.view().records(), expected);
 }
 

@@ -172,7 +172,10 @@ impl Writer {
 
     fn check_limit(&self) -> io::Result<()> {
         if self.finished_bytes + self.open.as_ref().map_or(0, |open| open.file.bytes()) > self.bytes_max {
-            return Err(io::Error::new(io::ErrorKind::StorageFull, "the records exceed the space allowed for them"));
+            return Err(io::Error::new(
+                io::ErrorKind::StorageFull,
+                "the disk is too full to compress a data file again",
+            ));
         }
         Ok(())
     }
