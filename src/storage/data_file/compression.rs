@@ -25,10 +25,12 @@ const DECOMPRESSED_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + (1 << 20);
 const RATIO_MAX: usize = 32 << 10;
 /// The bytes of a value that [`looks_random`] examines.
 const PROBED_BYTES: usize = 256;
+/// They come in runs, because single bytes could all fall on one field of an array.
+const PROBED_RUN_BYTES: usize = 32;
 /// So many random bytes have 162 distinct values, with a standard deviation of 5. Text has under 100.
 const RANDOM_DISTINCT_MIN: usize = 140;
-/// After a record that looks random has not shrunk, this many like it are stored without an attempt.
-const SKIPPED_RECORDS: u32 = 63;
+/// After a record has not shrunk, records that look random are not attempted for N times its size.
+const SKIP_FACTOR: usize = 63;
 
 /// A dictionary whose decoding tables are built.
 pub(super) type Dictionary = DDict<'static>;
@@ -36,8 +38,8 @@ pub(super) type Dictionary = DDict<'static>;
 /// Compresses the records of one file.
 pub(super) struct RecordCompressor {
     compressor: Compressor<'static>,
-    /// The records that look random and are still to be skipped.
-    skips: u32,
+    /// The size of the random-looking records that are still to be skipped.
+    skip_bytes: usize,
     frame: Vec<u8>,
     output: Vec<u8>,
 }
@@ -50,7 +52,7 @@ impl RecordCompressor {
         if !dictionary.is_empty() {
             compressor.set_parameter(CParameter::MinMatch(MATCH_BYTES_MIN))?;
         }
-        Ok(Self { compressor, skips: 0, frame: Vec::new(), output: Vec::new() })
+        Ok(Self { compressor, skip_bytes: 0, frame: Vec::new(), output: Vec::new() })
     }
 
     /// Returns the compressed form of `record`, or `None` if it is better stored as it is.
@@ -59,14 +61,14 @@ impl RecordCompressor {
         if size < RECORD_BYTES_MIN.get() {
             return Ok(None);
         }
-        if self.skips > 0 && looks_random(record) {
-            self.skips -= 1;
+        if self.skip_bytes >= size && looks_random(record) {
+            self.skip_bytes -= size;
             return Ok(None);
         }
         self.frame.clear();
         self.frame.reserve(compress_bound(size));
         if self.compressor.compress_to_buffer(record.as_bytes(), &mut self.frame)? >= size - size / SAVING_DIVISOR {
-            self.skips = SKIPPED_RECORDS;
+            self.skip_bytes = size.saturating_mul(SKIP_FACTOR);
             return Ok(None);
         }
         self.output.clear();
@@ -81,7 +83,8 @@ pub(super) fn looks_random(record: &Record) -> bool {
     let value = record.value();
     let mut is_seen = [false; 1 << u8::BITS];
     // From the end, because an encrypted value begins with the name of its key.
-    for byte in value.iter().rev().step_by((value.len() / PROBED_BYTES).max(1)).take(PROBED_BYTES) {
+    let runs = value.rchunks(PROBED_RUN_BYTES).step_by((value.len() / PROBED_BYTES).max(1));
+    for byte in runs.flatten().take(PROBED_BYTES) {
         is_seen[usize::from(*byte)] = true;
     }
     is_seen.iter().filter(|is_seen| **is_seen).count() >= RANDOM_DISTINCT_MIN

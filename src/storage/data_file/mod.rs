@@ -276,7 +276,9 @@ impl DataFiles {
     /// Resizes each cache to its current budget, or to `bytes` if that is less.
     pub fn limit_cache(&self, bytes: usize) {
         self.dictionaries.lock().set_capacity(bytes.min(memory_budget::DICTIONARIES.bytes()));
-        let capacity = bytes.min(block_cache_bytes());
+        // The blocks of deleted files would otherwise fill a large cache, however small the store.
+        let useful_bytes = self.decoded_bytes.load(Ordering::Relaxed).saturating_mul(2) as usize;
+        let capacity = bytes.min(block_cache_bytes()).min(useful_bytes.max(memory_budget::BLOCK_CACHE.bytes()));
         let mut blocks = self.blocks.lock();
         if blocks.weight().saturating_sub(capacity) > EVICTED_BYTES_MAX {
             blocking::drop_later(std::mem::replace(&mut *blocks, Cache::new(capacity)));

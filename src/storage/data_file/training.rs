@@ -13,9 +13,11 @@ use crate::proto::Record;
 
 /// A larger record gains little from a dictionary.
 const RECORD_BYTES_MAX: usize = 64 << 10;
-/// A dictionary takes 1/N of its records' size, within the two limits.
+/// Fewer records and bytes cannot repay a dictionary.
+const RECORDS_MIN: usize = 8;
+const TOTAL_BYTES_MIN: usize = 64 << 10;
+/// A dictionary takes 1/N of its records' size, up to the maximum.
 const DICTIONARY_DIVISOR: usize = 64;
-const DICTIONARY_BYTES_MIN: usize = 1 << 10;
 const DICTIONARY_BYTES_MAX: usize = 64 << 10;
 /// The sizes of the samples for training and for testing, as multiples of the dictionary's.
 const TRAINING_FACTOR: usize = 12;
@@ -48,10 +50,12 @@ pub(super) fn is_candidate(record: &Record) -> bool {
 /// Returns a dictionary for `candidates`. It is empty unless it saves more space than it takes.
 pub(super) fn train(candidates: &[Record]) -> io::Result<Vec<u8>> {
     let total_bytes: usize = candidates.iter().map(Record::size).sum();
-    let capacity = (total_bytes / DICTIONARY_DIVISOR).min(DICTIONARY_BYTES_MAX);
-    if capacity < DICTIONARY_BYTES_MIN {
+    if candidates.len() < RECORDS_MIN || total_bytes < TOTAL_BYTES_MIN {
         return Ok(Vec::new());
     }
+    // Copies of a large value shrink only if the dictionary can hold all of it.
+    let two_records_bytes = 2 * total_bytes / candidates.len();
+    let capacity = (total_bytes / DICTIONARY_DIVISOR).max(two_records_bytes).min(DICTIONARY_BYTES_MAX);
     let mut fraction = 0_u32;
     let mut sample = |bytes_min: usize| {
         let mut records = Vec::new();

@@ -39,12 +39,27 @@ fn random_values_are_not_trained_on_and_rarely_attempted() {
     assert!(noise.iter().filter(|(_, record)| training::is_candidate(record)).count() < 3);
 
     // This value looks random, but shrinks whenever it is attempted.
-    let (_, cyclic) = records_of([(0..=255).cycle().take(900).collect()].into_iter()).remove(0);
+    let (_, cyclic) = records_of([(0..=255).cycle().take(1000).collect()].into_iter()).remove(0);
     let mut compressor = RecordCompressor::new(&[]).unwrap();
     assert!(compressor.compress(&cyclic).unwrap().is_some());
     assert!(compressor.compress(&noise[0].1).unwrap().is_none());
     assert!(compressor.compress(&similar_records()[0].1).unwrap().is_some(), "text is always attempted");
+    let (_, large) = records_of([(0..=255).cycle().take(257 * 256).collect()].into_iter()).remove(0);
+    assert!(compression::looks_random(&large) && compressor.compress(&large).unwrap().is_some());
     assert_eq!((0..100).filter(|_| compressor.compress(&cyclic).unwrap().is_none()).count(), 63);
+}
+
+#[test]
+fn array_of_small_numbers_does_not_look_random() {
+    let array = (0..8192_u64).flat_map(|n| (n / 32).to_be_bytes()).collect();
+    assert!(!compression::looks_random(&records_of([array].into_iter())[0].1));
+}
+
+#[test]
+fn few_copies_of_a_large_value_share_it() {
+    let value: String = (0..16).map(family_text).collect();
+    let records = records_of(std::iter::repeat_n(value.clone().into_bytes(), 20));
+    assert!(write(&open_large(&SimDisk::new(), &Options::default()), &records)[0].bytes() < 4 * value.len() as u64);
 }
 
 #[test]
