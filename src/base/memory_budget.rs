@@ -56,7 +56,7 @@ const GRANTED_BLOCK_CACHE: MemoryBudget = MemoryBudget::new(8, MIB, 1024 * MIB);
 /// Up to this limit, the other budgets' minimums leave no room for a larger cache.
 const SMALL_GRANT_BYTES: u64 = 512 * MIB;
 /// The cache of the data files' dictionaries.
-pub const DICTIONARIES: MemoryBudget = MemoryBudget::new(32, MIB, 256 * MIB);
+pub const DICTIONARIES: MemoryBudget = MemoryBudget::new(16, MIB, 256 * MIB);
 /// Each cache while memory [is tight](is_tight).
 const TIGHT_CACHE: MemoryBudget = MemoryBudget::new(256, MIB, u64::MAX);
 /// The versions that a hash sorts at a time.

@@ -19,6 +19,10 @@ const TOTAL_BYTES_MIN: usize = 64 << 10;
 /// A dictionary takes 1/N of its records' size, up to the maximum.
 const DICTIONARY_DIVISOR: usize = 64;
 const DICTIONARY_BYTES_MAX: usize = 64 << 10;
+/// Beyond this size, it takes at most 1/N of a full file. A member with little memory writes many
+/// small files, and its cache must hold their dictionaries.
+const SMALL_DICTIONARY_BYTES: usize = 16 << 10;
+const FILE_DIVISOR: usize = 256;
 /// The sizes of the samples for training and for testing, as multiples of the dictionary's.
 const TRAINING_FACTOR: usize = 12;
 const TEST_FACTOR: usize = 2;
@@ -48,14 +52,16 @@ pub(super) fn is_candidate(record: &Record) -> bool {
 }
 
 /// Returns a dictionary for `candidates`. It is empty unless it saves more space than it takes.
-pub(super) fn train(candidates: &[Record]) -> io::Result<Vec<u8>> {
+/// `file_bytes` is the target size of a file.
+pub(super) fn train(candidates: &[Record], file_bytes: usize) -> io::Result<Vec<u8>> {
     let total_bytes: usize = candidates.iter().map(Record::size).sum();
     if candidates.len() < RECORDS_MIN || total_bytes < TOTAL_BYTES_MIN {
         return Ok(Vec::new());
     }
     // Copies of a large value shrink only if the dictionary can hold all of it.
     let two_records_bytes = 2 * total_bytes / candidates.len();
-    let capacity = (total_bytes / DICTIONARY_DIVISOR).max(two_records_bytes).min(DICTIONARY_BYTES_MAX);
+    let share_bytes = (total_bytes / DICTIONARY_DIVISOR).min((file_bytes / FILE_DIVISOR).max(SMALL_DICTIONARY_BYTES));
+    let capacity = share_bytes.max(two_records_bytes).min(DICTIONARY_BYTES_MAX);
     let mut fraction = 0_u32;
     let mut sample = |bytes_min: usize| {
         let mut records = Vec::new();

@@ -145,7 +145,7 @@ impl Writer {
         let Some((first, _)) = records.first() else { return Ok(()) };
         assert!(self.open.is_none(), "no record is pending while a file is open");
         let compresses = self.compresses();
-        let dictionary = if compresses { training::train(&candidates)? } else { Vec::new() };
+        let dictionary = if compresses { training::train(&candidates, self.dir.file_bytes())? } else { Vec::new() };
         self.open = Some(OpenFile {
             file: FileBuilder::create(&self.dir, first, &dictionary)?,
             compressor: compresses.then(|| RecordCompressor::new(&dictionary)).transpose()?,
