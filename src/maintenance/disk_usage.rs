@@ -24,7 +24,7 @@ const RECLAIM_WAIT_MAX: Duration = Duration::from_secs(2);
 /// files. Controllers defragment until the two are close, so the difference must not include the
 /// index or any other space that a defragmentation cannot free.
 pub fn db_file_bytes(node: &Node) -> u64 {
-    let garbage_bytes: u64 = node.store().files().iter().map(|file| file.garbage_bytes()).sum();
+    let garbage_bytes: u64 = node.store().files().iter().map(|file| file.compacted_bytes()).sum();
     node.db_bytes() + garbage_bytes
 }
 

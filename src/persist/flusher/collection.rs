@@ -45,10 +45,6 @@ pub(super) fn drop_dead_files(context: &Context) -> io::Result<u64> {
     Ok(bytes)
 }
 
-fn holds_compacted_data(file: &DataFile) -> bool {
-    file.garbage_bytes() > 0 || file.has_stale_dictionary()
-}
-
 impl Collection {
     /// Extends a running defragmentation to all current files.
     pub fn restart_defragmentation(&mut self) {
@@ -77,7 +73,7 @@ impl Collection {
             let selected = std::slice::from_ref(file);
             gc::rewrite_with(store, selected, context.dir(), Plan { purpose: Purpose::Decompression, spare_bytes })?;
             selected
-        } else if defragments && files.iter().any(|file| file.is_damaged() && holds_compacted_data(file)) {
+        } else if defragments && files.iter().any(|file| file.is_damaged() && file.compacted_bytes() > 0) {
             return Err(Unfetched::Unavailable.into());
         } else {
             return Ok(None);

@@ -73,9 +73,11 @@ impl Worker {
                 self.defragmentations.retain(|waiter| !waiter.is_closed());
                 self.defragmentations.extend(defragmentations);
                 self.collection.restart_defragmentation();
+                self.context.live.metrics.disk.defrag_inflight.set(1);
             }
             let timeout = if is_healthy { self.round(commits) } else { POLL_INTERVAL };
             shared.snapshots.dir().remove_unused();
+            self.context.live.metrics.disk.defrag_inflight.set((!self.defragmentations.is_empty()).into());
             let notified = {
                 let requests = shared.requests.lock();
                 (!requests.has_work && !timeout.is_zero()).then(|| shared.wake.wait(requests, Some(timeout)))

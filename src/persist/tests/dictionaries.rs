@@ -53,8 +53,11 @@ async fn defragmentation_erases_compacted_values_from_a_copied_dictionary() {
         paths.any(|path| contains(&disk, &path, &family_text(family)[300..320]))
     };
     assert_eq!([1, 2].map(is_on_disk), [true, true]);
-    let (flusher, _live) = flusher::start(&receiver, load(&receiver));
+    let (flusher, live) = flusher::start(&receiver, load(&receiver));
+    let is_reported = || live.store.files().iter().any(|file| file.compacted_bytes() > 0);
+    assert!(is_reported());
     flusher.defragment().await.unwrap();
+    assert!(!is_reported());
     flusher.abandon();
     receiver.dir().remove_unused();
     assert_eq!([1, 2].map(is_on_disk), [false, true]);

@@ -103,6 +103,14 @@ impl DataFile {
         (garbage.bytes + overhead / records as u64 * garbage.records as u64).min(self.bytes() - 1)
     }
 
+    /// Estimates the bytes that a defragmentation would erase: the garbage, or else a stale dictionary.
+    pub fn compacted_bytes(&self) -> u64 {
+        match self.garbage_bytes() {
+            0 if self.has_stale_dictionary() => self.index.block_bytes(0),
+            bytes => bytes,
+        }
+    }
+
     /// Returns the number of records that are not dead.
     pub fn live_record_count(&self) -> usize {
         self.index.record_count() - self.garbage.lock().records
