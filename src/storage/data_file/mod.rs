@@ -278,7 +278,9 @@ impl DataFiles {
         self.dictionaries.lock().set_capacity(bytes.min(memory_budget::DICTIONARIES.bytes()));
         // The blocks of deleted files would otherwise fill a large cache, however small the store.
         let useful_bytes = self.decoded_bytes.load(Ordering::Relaxed).saturating_mul(2) as usize;
-        let capacity = bytes.min(block_cache_bytes()).min(useful_bytes.max(memory_budget::BLOCK_CACHE.bytes()));
+        // A cached dictionary saves more than a cached block, so blocks yield up to half their budget.
+        let budget = block_cache_bytes() - self.dictionaries.lock().weight().min(block_cache_bytes() / 2);
+        let capacity = bytes.min(budget).min(useful_bytes.max(memory_budget::BLOCK_CACHE.bytes()));
         let mut blocks = self.blocks.lock();
         if blocks.weight().saturating_sub(capacity) > EVICTED_BYTES_MAX {
             blocking::drop_later(std::mem::replace(&mut *blocks, Cache::new(capacity)));
