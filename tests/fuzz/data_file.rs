@@ -6,6 +6,7 @@ use std::io;
 use std::sync::Arc;
 
 use kelson::internal::persist::gc;
+use kelson::internal::persist::manifest::StoredManifest;
 use kelson::internal::persist::snapshot::Snapshots;
 use kelson::internal::state::meta::Meta;
 use kelson::internal::state::{Command, Store};
@@ -131,6 +132,16 @@ impl Input {
         Self { blocks: blocks.collect(), record_blocks, first_revision: file.meta().first_revision, ..Self::default() }
     }
 
+    /// Takes the fixture of a format apart. That of format 2 has a dictionary.
+    fn recorded(format: u32) -> Self {
+        let path = format!("{}/tests/fixtures/data-file-{format}", env!("CARGO_MANIFEST_DIR"));
+        let read = |name: &str| std::fs::read(format!("{path}/{name}")).unwrap();
+        let meta = StoredManifest::from_bytes(&read("MANIFEST")).unwrap().files[0].meta;
+        let dir = DataFiles::in_memory();
+        fs::replace(&**dir.disk(), &dir.path().join(meta.name()), &read(&meta.name())).unwrap();
+        Self::of(&DataFile::open(&dir, meta).unwrap())
+    }
+
     /// Returns the file, with valid checksums.
     fn to_file(&self) -> (FileMeta, Vec<u8>) {
         let mut index = vec![BLOCK_INDEX];
@@ -205,7 +216,9 @@ impl Target for DataFileBlocks {
         oversized.blocks[0].content = vec![COMPRESSED_RECORDS, 0x80, 0x80, 0x80, 0x80, 4, 0];
         let dead = Input { dead: vec![0b110], ..self.valid.clone() };
         let corrupt = Input { corruption: vec![0, 90, 0, 0, 1], ..self.valid.clone() };
-        [&self.valid, &oversized, &dead, &corrupt].map(Message::encode_to_vec).into()
+        [&self.valid, &oversized, &dead, &corrupt, &Input::recorded(1), &Input::recorded(2)]
+            .map(Message::encode_to_vec)
+            .into()
     }
 
     fn mutate(&mut self, input: &mut Vec<u8>, other: &[u8], random: &mut Random) {

@@ -22,7 +22,7 @@ pub struct ManifestFile {
 
 /// Returns the manifest file that holds `message`.
 pub fn with_checksum(message: &[u8]) -> Vec<u8> {
-    let mut bytes = [&b"kelsonmf\x01\0\0\0"[..], message].concat();
+    let mut bytes = [&b"kelsonmf\x02\0\0\0"[..], message].concat();
     bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
     bytes
 }
