@@ -107,6 +107,8 @@ fn restart(store: &Store, dir: &Arc<DataFiles>, is_crash: bool) -> Store {
         assert_eq!(store.apply(&later).0.response.is_ok(), store.alarms().is_empty());
     }
     let manifest = Manifest::new(AppliedState::default(), &meta, flush(store, &unflushed, dir, 0).unwrap());
+    // As a commit does. Otherwise the old store's handles would take the files with them.
+    manifest.files.iter().for_each(|file| file.set_committed(true));
     let stored = StoredManifest::from_bytes(&manifest.stored.to_bytes()).unwrap();
     Manifest::open(dir, stored).unwrap().load().unwrap().store
 }
