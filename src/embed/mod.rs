@@ -120,7 +120,7 @@ impl Dial for PeerDial {
     fn dial_observed<'a>(&'a self, url: &'a Url, on_refusal: transport::OnRefusal<'a>) -> transport::DialFuture<'a> {
         Box::pin(async move {
             let stream =
-                transport::connect_from(self.source, url, transport::connect_timeout(self), on_refusal).await?;
+                transport::connect_observed(self.source, url, transport::connect_timeout(self), on_refusal).await?;
             if !url.is_tls() {
                 return Ok(stream);
             }

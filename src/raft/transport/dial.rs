@@ -70,7 +70,7 @@ impl Dial for TcpDialer {
     }
 
     fn dial_observed<'a>(&'a self, url: &'a Url, on_refusal: OnRefusal<'a>) -> DialFuture<'a> {
-        Box::pin(connect_from(None, url, connect_timeout(self), on_refusal))
+        Box::pin(connect_observed(None, url, connect_timeout(self), on_refusal))
     }
 }
 
@@ -79,7 +79,7 @@ impl Dial for TcpDialer {
 /// # Errors
 /// Fails if name resolution or the connection fails.
 pub async fn connect(url: &Url) -> io::Result<Box<dyn Io>> {
-    connect_from(None, url, Duration::MAX, &|| ()).await
+    connect_from(None, url, Duration::MAX).await
 }
 
 /// Like [`connect`], but binds to the local address `source`. The OS picks the address if `source`
@@ -87,7 +87,15 @@ pub async fn connect(url: &Url) -> io::Result<Box<dyn Io>> {
 ///
 /// # Errors
 /// Fails if name resolution, binding or the connection fails.
-pub async fn connect_from(
+pub async fn connect_from(source: Option<IpAddr>, url: &Url, timeout: Duration) -> io::Result<Box<dyn Io>> {
+    connect_observed(source, url, timeout, &|| ()).await
+}
+
+/// Like [`connect_from`], and reports each address that refuses.
+///
+/// # Errors
+/// See [`connect_from`].
+pub async fn connect_observed(
     source: Option<IpAddr>,
     url: &Url,
     timeout: Duration,
@@ -137,7 +145,7 @@ async fn first_to_connect<T>(
     }
 }
 
-/// Connects to the first of `addresses` that accepts. See [`connect_from`] for the arguments.
+/// Connects to the first of `addresses` that accepts. See [`connect_observed`] for the arguments.
 async fn connect_tcp(
     source: Option<IpAddr>,
     addresses: Vec<SocketAddr>,
@@ -222,7 +230,7 @@ mod tests {
         // Only Linux treats all of 127.0.0.0/8 as loopback addresses.
         let source = IpAddr::from(if cfg!(target_os = "linux") { [127, 0, 0, 2] } else { [127, 0, 0, 1] });
         for (requested, expected) in [(Some(source), source), (None, [127, 0, 0, 1].into())] {
-            let _stream = connect_from(requested, &url, Duration::MAX, &|| ()).await.unwrap();
+            let _stream = connect_from(requested, &url, Duration::MAX).await.unwrap();
             assert_eq!(listener.accept().await.unwrap().1.ip(), expected);
         }
     }

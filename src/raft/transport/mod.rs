@@ -42,8 +42,8 @@ use tie_break::TieBreak;
 pub use conn_stats::Io;
 pub use connection::{CallError, MESSAGE_BYTES_MAX};
 pub use dial::{
-    Dial, DialFuture, OnRefusal, TcpDialer, connect, connect_from, connect_timeout, first_response_timeout,
-    response_timeout,
+    Dial, DialFuture, OnRefusal, TcpDialer, connect, connect_from, connect_observed, connect_timeout,
+    first_response_timeout, response_timeout,
 };
 pub use peer::{Peer, call_once, connection_to, fetch_members};
 
