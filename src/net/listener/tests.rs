@@ -137,7 +137,7 @@ async fn full_listener_evicts_for_another_address() {
         options(ConnLimit::with_eviction(2)),
         draining,
     ));
-    let connect = |from: [u8; 4]| connect_from(Some(from.into()), &url, Duration::MAX, &|| ());
+    let connect = |from: [u8; 4]| connect_from(Some(from.into()), &url, Duration::MAX);
     let mut idle = [connect([127, 0, 0, 2]).await.unwrap(), connect([127, 0, 0, 2]).await.unwrap()];
     assert_eq!(http_get(connect([127, 0, 0, 3]).await.unwrap()).await, "encrypted false, name None");
     assert_eq!(idle[1].read(&mut [0]).await.unwrap(), 0, "the newest connection is evicted");
