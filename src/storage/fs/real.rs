@@ -26,10 +26,20 @@ struct RealFile(fs::File);
 /// An `flock`, held for as long as the file is open. The kernel releases it when the process dies,
 /// so a stale lock file never blocks startup.
 struct RealLock {
-    _file: fs::File,
+    file: fs::File,
 }
 
 impl Lock for RealLock {}
+
+impl Drop for RealLock {
+    fn drop(&mut self) {
+        // Closing is not enough: a child that the host program is spawning shares the open file
+        // until its `exec`.
+        if let Err(error) = flock(&self.file, FlockOperation::Unlock) {
+            tracing::debug!(%error, "cannot unlock a file before closing it");
+        }
+    }
+}
 
 /// Returns the canonical form of `path`, or of its nearest ancestor that exists.
 fn nearest_existing(path: &Path) -> io::Result<PathBuf> {
@@ -170,7 +180,7 @@ impl Disk for RealDisk {
 
 fn take_lock(file: fs::File, operation: FlockOperation) -> io::Result<Option<Box<dyn Lock>>> {
     match flock(&file, operation) {
-        Ok(()) => Ok(Some(Box::new(RealLock { _file: file }))),
+        Ok(()) => Ok(Some(Box::new(RealLock { file }))),
         Err(Errno::WOULDBLOCK) => Ok(None),
         Err(errno) => Err(errno.into()),
     }
@@ -231,6 +241,17 @@ impl File for RealFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lock_is_released_while_a_child_shares_the_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = fs::File::open(dir.path()).unwrap();
+        let _inherited = file.try_clone().unwrap();
+        let lock = take_lock(file, FlockOperation::NonBlockingLockExclusive).unwrap();
+        assert!(RealDisk.lock(dir.path()).unwrap().is_none());
+        drop(lock);
+        assert!(RealDisk.lock(dir.path()).unwrap().is_some());
+    }
 
     #[test]
     fn total_space_matches_statvfs() {
