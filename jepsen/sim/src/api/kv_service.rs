@@ -18,7 +18,9 @@ pub struct KvService(pub Arc<Kv>);
 type Reply<M> = Result<Response<M>, Status>;
 
 fn messages<M: Message + Default + 'static>(reply: impl IntoBody) -> Result<Streaming<M>, Status> {
-    Ok(Streaming::new_response(Codec::<(), M>::default().decoder(), reply.into_body()?, StatusCode::OK, None, None))
+    let decoder = Codec::<(), M>::default().decoder();
+    // A member does not limit the size of its responses.
+    Ok(Streaming::new_response(decoder, reply.into_body()?, StatusCode::OK, None, Some(usize::MAX)))
 }
 
 async fn single<M: Message + Default + 'static>(mut messages: Streaming<M>) -> Reply<M> {
