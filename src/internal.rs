@@ -24,6 +24,7 @@ export!(
     net,
     offline,
     persist,
+    readable,
     state,
     watch
 );

@@ -103,6 +103,7 @@ cfg_if::cfg_if! {
         mod persist;
         #[doc(hidden)]
         pub mod proto;
+        mod readable;
         mod state;
         pub mod testing;
         mod watch;

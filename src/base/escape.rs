@@ -9,7 +9,7 @@ const NAME_BYTES_MAX: usize = 128;
 const SUFFIX_BYTES: usize = '…'.len_utf8() + 8;
 
 /// Control characters, line separators and bidirectional controls: a terminal acts on them.
-fn is_unsafe(character: char) -> bool {
+pub fn is_unsafe(character: char) -> bool {
     character.is_control()
         || matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }

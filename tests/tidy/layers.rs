@@ -22,7 +22,7 @@ const KELSON: Layers = &[
     &["persist", "watch"],
     &["state"],
     &["storage"],
-    &["logging", "metrics", "tls"],
+    &["logging", "metrics", "readable", "tls"],
     &["config"],
     &["proto"],
     &["base"],

@@ -1,0 +1,48 @@
+//! Replaces the values of a Kubernetes Secret with placeholders.
+
+use std::hash::{BuildHasher, RandomState};
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde_json::{Map, Value};
+
+/// All other annotations are masked, because kubectl and other deployment tools each keep a copy of
+/// the applied object in one.
+const PUBLIC_ANNOTATIONS: [&str; 2] = ["kubernetes.io/service-account.name", "kubernetes.io/service-account.uid"];
+
+/// Tags each placeholder with a hash, so that a diff shows a change. The hash has a random key, so
+/// a reader cannot test guesses against it.
+#[derive(Default)]
+pub struct Mask(RandomState);
+
+impl Mask {
+    pub fn placeholder(&self, bytes: &[u8]) -> String {
+        format!("<masked, {} bytes, tag {:08x}>", bytes.len(), self.0.hash_one(bytes) >> 32)
+    }
+
+    pub fn secret(&self, mut secret: Map<String, Value>) -> Map<String, Value> {
+        for (name, value) in &mut secret {
+            match (name.as_str(), value) {
+                ("apiVersion" | "kind" | "type" | "immutable", _) => {}
+                ("metadata", metadata) => {
+                    let annotations = metadata.get_mut("annotations").and_then(Value::as_object_mut);
+                    for (name, value) in annotations.into_iter().flatten() {
+                        if !PUBLIC_ANNOTATIONS.contains(&name.as_str()) {
+                            self.replace(value, false);
+                        }
+                    }
+                }
+                ("data" | "stringData", Value::Object(entries)) => {
+                    entries.values_mut().for_each(|value| self.replace(value, name == "data"));
+                }
+                (_, value) => self.replace(value, false),
+            }
+        }
+        secret
+    }
+
+    fn replace(&self, value: &mut Value, is_base64: bool) {
+        let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        let decoded = if is_base64 { BASE64_STANDARD.decode(&text).ok() } else { None };
+        *value = self.placeholder(decoded.as_deref().unwrap_or(text.as_bytes())).into();
+    }
+}
