@@ -94,12 +94,14 @@ impl ChainChecker {
             self.intact.insert(name.to_owned(), bytes);
             Ok::<(), String>(())
         };
-        check(&base.name, base.bytes, &|| check_base(store, base))?;
+        check(&base.name, base.bytes, &|| check_base(store, base).map_err(|error| error.to_string()))?;
         let (mut reached, mut failure) = (base.index, None);
         for segment in segments {
             // After a failure, an overlapping segment may hold the same entries.
             if reached < chain.last_index && (segment.first..=segment.last).contains(&(reached + 1)) {
-                match check(&segment.name, segment.bytes, &|| check_segment(store, segment)) {
+                match check(&segment.name, segment.bytes, &|| {
+                    check_segment(store, segment).map_err(|error| error.to_string())
+                }) {
                     Ok(()) => (reached, failure) = (segment.last, None),
                     Err(reason) => failure = Some(reason),
                 }

@@ -2,6 +2,7 @@
 //! not encrypted, so they reveal times, revisions and log indexes.
 
 use std::io::{self, Read};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::store::{BackupStore, LocalFile, ObjectInfo};
@@ -94,6 +95,18 @@ impl BackupStore for EncryptedStore {
     fn reader<'a>(&'a self, name: &'a str) -> io::Result<Box<dyn Read + 'a>> {
         encrypted::decode_stream(self.cipher.as_ref(), self.inner.reader(name)?, |key| self.admit(|| Ok(key.cloned())))
             .map_err(|error| decryption_error(name, &error))
+    }
+
+    fn streamed_bytes(&self) -> u64 {
+        self.inner.streamed_bytes()
+    }
+
+    fn prefetch(&self, objects: Vec<ObjectInfo>) {
+        self.inner.prefetch(objects);
+    }
+
+    fn local_path(&self, name: &str) -> Option<PathBuf> {
+        self.inner.local_path(name).filter(|_| !self.is_current_key_required)
     }
 
     fn fetch(&self, name: &str) -> io::Result<LocalFile> {

@@ -20,6 +20,7 @@ mod encrypted;
 mod expiry;
 mod jobs;
 mod marks;
+pub mod read;
 pub mod restore;
 mod restore_point;
 pub mod segment;
@@ -40,6 +41,7 @@ use crate::config::{Backup, Config, DiskReserve, Encryption};
 use crate::storage::encryption::Cipher;
 use crate::storage::fs::Disk;
 use catalog::{Catalog, RestorePoint, parse_timeline};
+use read::{OnRetry, RETRY_TIMEOUT, RetryingStore};
 use restore::{RestoredState, restore_to};
 use store::{BackupStore, DirectoryStore};
 
@@ -77,6 +79,18 @@ fn open_url(url: &str, reserve: DiskReserve) -> Result<Arc<dyn BackupStore>, Str
 /// # Errors
 /// Fails if the location does not exist or cannot be read.
 pub fn open(from: &str, encryption: &Encryption) -> Result<(Arc<dyn BackupStore>, Catalog), String> {
+    open_with(from, encryption, Box::new(|notice| tracing::warn!("{notice}")))
+}
+
+/// Like [`open`], but tells `on_retry` while the store is unavailable.
+///
+/// # Errors
+/// See [`open`].
+pub fn open_with(
+    from: &str,
+    encryption: &Encryption,
+    on_retry: OnRetry,
+) -> Result<(Arc<dyn BackupStore>, Catalog), String> {
     let trimmed = from.trim_end_matches('/');
     let timeline = trimmed.rsplit('/').next().filter(|name| parse_timeline(name).is_some());
     let location = timeline.map_or(trimmed, |name| trimmed[..trimmed.len() - name.len()].trim_end_matches('/'));
@@ -90,12 +104,16 @@ pub fn open(from: &str, encryption: &Encryption) -> Result<(Arc<dyn BackupStore>
         } else {
             "."
         });
+        if dir.is_file() {
+            return Err(format!("{} is a file: set --from to the member's --backup-dir", dir.display()));
+        }
         if !dir.is_dir() {
             return Err(format!("directory {} does not exist: set --from to the member's --backup-dir", dir.display()));
         }
         Arc::new(DirectoryStore::new(dir, DiskReserve::Off))
     };
     let cipher = Cipher::for_files(encryption).map_err(|error| error.to_string())?;
+    let store = Arc::new(RetryingStore::new(store, RETRY_TIMEOUT, on_retry));
     let store = Arc::new(EncryptedStore::new(store, cipher));
     let catalog = Catalog::read(&*store).map_err(|error| error.to_string())?;
     let catalog = match timeline {

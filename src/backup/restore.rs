@@ -5,11 +5,12 @@ use std::cmp::Ordering;
 use std::io;
 
 use super::catalog::{BaseBackup, Catalog, RestorePlan, RestorePoint, Segment, Timeline};
-use super::segment::{self, Record};
+use super::read::{self, Phase, ReadError, Workspace};
+use super::segment::Record;
 use super::store::BackupStore;
 use super::timestamp;
-use super::verify::{check_base, check_segment};
 use crate::backup::source::{ReplayState, TimeMark};
+use crate::storage::data_file::{DataFiles, invalid};
 
 /// The result of a point-in-time restore.
 pub struct RestoredState {
@@ -19,52 +20,141 @@ pub struct RestoredState {
     pub timeline: String,
     /// The base backup from which replay started.
     pub base: BaseBackup,
-    /// Time of the last time mark or base backup that was replayed. A state between two marks was
-    /// reached after it.
+    /// The first recorded time by which the cluster had reached this state.
     pub unix_millis: u64,
-    /// Corrupt objects that the restore worked around, each with its error.
+    /// Unreadable objects that the restore worked around, each with its error.
     pub corruptions: Vec<String>,
     /// Reasons why this state may be older than the one that was requested.
     pub warnings: Vec<String>,
 }
 
-/// Rebuilds the state at `target`.
+/// The reason why a restore has failed.
+#[derive(Debug, thiserror::Error)]
+enum Failure {
+    /// A needed object cannot be read.
+    #[error("{0}")]
+    Unreadable(String),
+    /// The target is not in the backup, the replay contradicts the log, or this machine has failed.
+    #[error("{0}")]
+    Other(String),
+}
+
+/// The reason why the replay from one base backup has ended before the target.
+enum Stop {
+    /// The next entries are missing or corrupt.
+    Loss(String),
+    /// They are in a segment that may be intact.
+    Unavailable(String),
+    /// They contradict the state.
+    Mismatch(String),
+    Local(ReadError),
+}
+
+/// Rebuilds the state at `target` in `TMPDIR`, or in memory if that is unusable.
 ///
 /// # Errors
-/// Returns a message that names the missing or corrupt objects and the closest restorable point.
+/// See [`restore_in`].
 pub fn restore_to(store: &dyn BackupStore, catalog: &Catalog, target: RestorePoint) -> Result<RestoredState, String> {
-    let RestorePlan { timeline, bases, segments } = catalog.plan(target)?;
-    let (mut corruptions, mut replay_error) = (Vec::new(), None);
+    restore_in(store, catalog, target, &default_workspace(catalog))
+}
+
+fn default_workspace(catalog: &Catalog) -> Workspace<'static> {
+    let bytes = catalog.timelines.iter().flat_map(|timeline| &timeline.bases).map(|base| base.bytes).max();
+    Workspace::new(DataFiles::temporary(bytes.unwrap_or(0)), &std::env::temp_dir())
+}
+
+/// Rebuilds the state at `target` in `workspace`.
+///
+/// # Errors
+/// Returns a message that names the unreadable objects. It advises an earlier restore point only
+/// if all of them are missing or corrupt.
+pub fn restore_in(
+    store: &dyn BackupStore,
+    catalog: &Catalog,
+    target: RestorePoint,
+    workspace: &Workspace<'_>,
+) -> Result<RestoredState, String> {
+    rebuild(store, catalog, target, workspace, None).map_err(|failure| failure.to_string())
+}
+
+/// Tries each base backup in turn. `loaded` is the best one, if the caller has loaded it.
+fn rebuild(
+    store: &dyn BackupStore,
+    catalog: &Catalog,
+    target: RestorePoint,
+    workspace: &Workspace<'_>,
+    mut loaded: Option<ReplayState>,
+) -> Result<RestoredState, Failure> {
+    let RestorePlan { timeline, bases, segments } = catalog.plan(target).map_err(Failure::Other)?;
+    let mut corruptions = Vec::new();
+    let mut failure = None;
+    // The first object that might have led further.
+    let mut unavailable = None;
     let mut reached_index = 0;
     let revision_min = bases.first().map_or(0, |best| best.revision);
+    let mut index_min = 0;
     for base in bases {
         // Replay from an older base would stop at the same point.
-        if replay_error.is_some() && base.index <= reached_index {
+        if reached_index > 0 && base.index <= reached_index {
             continue;
         }
-        match open_base(store, &base) {
-            Ok(state) => {
-                let unix_millis = base.unix_millis;
-                let (warnings, timeline) = (Vec::new(), timeline.clone());
-                let mut restored = RestoredState { state, timeline, base, unix_millis, corruptions, warnings };
-                match restored.replay(store, &segments, target) {
-                    Ok(()) if restored.state.store().revision() < revision_min => {
-                        return Err(restored.describe_early_end("a later base backup is unreadable"));
-                    }
-                    Ok(()) => {
-                        return Ok(RestoredState { warnings: find_warnings(catalog, &restored, target), ..restored });
-                    }
-                    Err(reason) => {
-                        reached_index = reached_index.max(restored.state.index());
-                        corruptions = restored.corruptions;
-                        replay_error.get_or_insert(reason);
-                    }
+        let expected = expected_segments(&segments, &base, target);
+        read::prefetch(store, expected.iter().copied());
+        let state = match loaded.take().map_or_else(|| open_base(store, &base, workspace), Ok) {
+            Ok(state) => state,
+            Err(ReadError::Local(reason)) => return Err(Failure::Other(reason)),
+            Err(error) => {
+                corruptions.push(format!("{}: {error}", base.name));
+                if !error.is_loss() && unavailable.is_none() {
+                    unavailable = corruptions.last().cloned();
+                    index_min = base.index;
                 }
+                continue;
             }
-            Err(error) => corruptions.push(format!("{}: {error}", base.name)),
+        };
+        let unix_millis = base.unix_millis;
+        let timeline = timeline.clone();
+        let mut restored = RestoredState { state, timeline, base, unix_millis, corruptions, warnings: Vec::new() };
+        let total_bytes = expected.iter().map(|segment| segment.bytes).sum();
+        let stop = match restored.replay(store, &segments, target, workspace, total_bytes) {
+            Ok(()) if restored.state.store().revision() < revision_min || restored.state.index() < index_min => {
+                Stop::Loss("a later base backup is unreadable".to_owned())
+            }
+            Ok(()) => return Ok(RestoredState { warnings: find_warnings(catalog, &restored, target), ..restored }),
+            Err(stop) => stop,
+        };
+        match stop {
+            Stop::Local(error) => return Err(Failure::Other(error.to_string())),
+            Stop::Unavailable(reason) => unavailable = unavailable.or(Some(reason)),
+            Stop::Mismatch(reason) => failure = failure.or(Some(Failure::Other(reason))),
+            Stop::Loss(reason) => failure = failure.or(Some(Failure::Unreadable(restored.describe_loss(&reason)))),
         }
+        reached_index = reached_index.max(restored.state.index());
+        corruptions = restored.corruptions;
     }
-    Err(replay_error.unwrap_or_else(|| format!("no intact base backup to restore from: {}", corruptions.join("; "))))
+    Err(match (unavailable, failure) {
+        (Some(reason), _) => Failure::Unreadable(format!(
+            "a part of the backup is unavailable, but may be intact: {reason}; remove the cause, and run the same \
+             command again"
+        )),
+        (None, Some(failure)) => failure,
+        (None, None) => {
+            Failure::Unreadable(format!("no intact base backup to restore from: {}", corruptions.join("; ")))
+        }
+    })
+}
+
+/// Returns the segments that lead from `base` to `target`, judging by their names.
+fn expected_segments<'a>(segments: &'a [Segment], base: &BaseBackup, target: RestorePoint) -> Vec<&'a Segment> {
+    let mut expected: Vec<_> = segments.iter().filter(|segment| segment.last > base.index).collect();
+    let last = expected.iter().position(|segment| match target {
+        RestorePoint::Newest => false,
+        RestorePoint::Revision(revision) => segment.revision >= revision,
+        RestorePoint::Time(millis) => segment.unix_millis > millis,
+        RestorePoint::Entry(index) => segment.last >= index,
+    });
+    expected.truncate(last.map_or(usize::MAX, |last| last + 1));
+    expected
 }
 
 /// Returns the reasons why `restored` may lack writes from before `target`.
@@ -111,21 +201,40 @@ pub struct ComparedBases {
 /// # Errors
 /// Fails if the states differ, or if the newest base backup is corrupt.
 pub fn compare(store: &dyn BackupStore, catalog: &Catalog) -> Result<Option<ComparedBases>, String> {
+    Ok(compare_in(store, catalog, &default_workspace(catalog))?.map(|(compared, _)| compared))
+}
+
+/// Rebuilds the newest state and also does the work of [`compare`], with one read of each object.
+///
+/// # Errors
+/// See [`compare`] and [`restore_in`].
+pub fn restore_and_compare(
+    store: &dyn BackupStore,
+    catalog: &Catalog,
+) -> Result<(RestoredState, Option<ComparedBases>), String> {
+    let workspace = default_workspace(catalog);
+    let (compared, newest) = compare_in(store, catalog, &workspace)?.unzip();
+    let restored = rebuild(store, catalog, RestorePoint::Newest, &workspace, newest);
+    Ok((restored.map_err(|failure| failure.to_string())?, compared))
+}
+
+/// Like [`compare`], but also returns the newest base backup.
+fn compare_in(
+    store: &dyn BackupStore,
+    catalog: &Catalog,
+    workspace: &Workspace<'_>,
+) -> Result<Option<(ComparedBases, ReplayState)>, String> {
     let mut older = catalog.clone();
-    let Some(to) = older.timelines.last_mut().filter(|last| last.bases.len() > 1).and_then(|last| last.bases.pop())
-    else {
-        return Ok(None);
-    };
-    let stored = open_base(store, &to).map_err(|error| format!("{}: {error}", to.name))?;
-    let replayed = match restore_to(store, &older, RestorePoint::Entry(to.index)) {
+    let Some(last) = older.timelines.last_mut() else { return Ok(None) };
+    let Some([from, to]) = last.bases.last_chunk::<2>().cloned() else { return Ok(None) };
+    last.bases.pop();
+    let stored = open_base(store, &to, workspace).map_err(|error| format!("{}: {error}", to.name))?;
+    let replayed = match rebuild(store, &older, RestorePoint::Entry(to.index), workspace, None) {
         Ok(replayed) => replayed,
-        Err(reason) => {
-            let RestorePlan { bases, segments, .. } = older.plan(RestorePoint::Entry(to.index))?;
-            return match bases.into_iter().next().filter(|from| !is_readable(store, from, &segments, to.index)) {
-                Some(from) => Ok(Some(ComparedBases { from, to, obstacle: Some(reason) })),
-                None => Err(reason),
-            };
+        Err(Failure::Unreadable(reason)) => {
+            return Ok(Some((ComparedBases { from, to, obstacle: Some(reason) }, stored)));
         }
+        Err(Failure::Other(reason)) => return Err(reason),
     };
     let hash = |state: &ReplayState| state.store().hash_kv(0).map_err(|error| error.to_string());
     let (replayed_hash, stored_hash) = (hash(&replayed.state)?, hash(&stored)?);
@@ -141,61 +250,66 @@ pub fn compare(store: &dyn BackupStore, catalog: &Catalog) -> Result<Option<Comp
             replayed.base.name, to.name
         ));
     }
-    Ok(Some(ComparedBases { from: replayed.base, to, obstacle: None }))
+    Ok(Some((ComparedBases { from: replayed.base, to, obstacle: None }, stored)))
 }
 
-/// Returns true if `base` and the entries after it, up to `last_index`, can be read.
-fn is_readable(store: &dyn BackupStore, base: &BaseBackup, segments: &[Segment], last_index: u64) -> bool {
-    let reached = segments.iter().fold(base.index, |reached, segment| {
-        let is_next = reached < last_index && (segment.first..=segment.last).contains(&(reached + 1));
-        if is_next && check_segment(store, segment).is_ok() { segment.last } else { reached }
-    });
-    reached >= last_index && check_base(store, base).is_ok()
-}
-
-fn open_base(store: &dyn BackupStore, base: &BaseBackup) -> io::Result<ReplayState> {
-    let file = store.fetch(&base.name)?;
-    let state = ReplayState::open(&*store.disk(), &file.path)?;
-    if (state.index(), state.store().revision()) != (base.index, base.revision) {
-        let reason = format!(
-            "contents do not match the name: found revision {}, entry {}",
-            state.store().revision(),
-            state.index()
-        );
-        return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
-    }
-    Ok(state)
+fn open_base(store: &dyn BackupStore, base: &BaseBackup, workspace: &Workspace<'_>) -> Result<ReplayState, ReadError> {
+    Ok(ReplayState::new(read::base(store, base, workspace)?, workspace.files.clone()))
 }
 
 impl RestoredState {
-    fn replay(&mut self, store: &dyn BackupStore, segments: &[Segment], target: RestorePoint) -> Result<(), String> {
-        let mut reached_target = self.has_reached(target);
+    fn replay(
+        &mut self,
+        store: &dyn BackupStore,
+        segments: &[Segment],
+        target: RestorePoint,
+        workspace: &Workspace<'_>,
+        total_bytes: u64,
+    ) -> Result<(), Stop> {
+        if self.has_reached(target) {
+            return Ok(());
+        }
+        let mut done_bytes = 0;
+        let mut failures = Vec::new();
+        let mut gap = None;
         for segment in segments {
-            if reached_target {
-                break;
-            }
-            if segment.last <= self.state.index() {
+            let next = self.state.index() + 1;
+            if segment.last < next {
                 continue;
             }
-            if segment.first > self.state.index() + 1 {
-                let missing = format!("entries {} to {} are missing", self.state.index() + 1, segment.first - 1);
-                return Err(self.describe_early_end(&missing));
+            if segment.first > next {
+                gap = Some(format!("entries {next} to {} are missing", segment.first - 1));
+                break;
             }
-            let records = store.get(&segment.name).map_err(|error| error.to_string()).and_then(segment::decode);
-            match records {
-                Ok(records) => {
-                    let replayed = self.replay_segment(records, target, segment.unix_millis);
-                    reached_target = replayed.map_err(|error| format!("{}: {error}", segment.name))?;
+            match read::segment(store, segment).map(|records| self.replay_segment(records, target, segment.unix_millis))
+            {
+                Ok(Ok(true)) => return Ok(()),
+                Ok(Ok(false)) => {}
+                Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
+                    return Err(Stop::Mismatch(format!("{}: {error}", segment.name)));
                 }
+                Ok(Err(error)) => return Err(Stop::Local(workspace.error(&error))),
                 // Another leader may have uploaded the same entries in a different segment.
-                Err(error) => self.corruptions.push(format!("{}: {error}", segment.name)),
+                Err(error) => {
+                    self.corruptions.push(format!("{}: {error}", segment.name));
+                    failures.push((segment, error));
+                }
             }
+            done_bytes += segment.bytes;
+            (workspace.on_progress)(Phase::Replay, done_bytes, total_bytes);
         }
-        let has_unapplied = segments.iter().any(|segment| segment.last > self.state.index());
+        let is_unapplied = |segment: &Segment| segment.last > self.state.index();
+        if let Some((segment, error)) =
+            failures.iter().find(|(segment, error)| is_unapplied(segment) && !error.is_loss())
+        {
+            let revision = self.state.store().revision();
+            return Err(Stop::Unavailable(format!("{}, which follows revision {revision}: {error}", segment.name)));
+        }
+        if segments.iter().any(is_unapplied) {
+            return Err(Stop::Loss(gap.unwrap_or_else(|| "the next segment is corrupt or missing".to_owned())));
+        }
         match target {
-            _ if reached_target => Ok(()),
-            _ if has_unapplied => Err(self.describe_early_end("the next segment is corrupt")),
-            RestorePoint::Revision(_) | RestorePoint::Entry(_) => Err(self.describe_early_end("the backup ends there")),
+            RestorePoint::Revision(_) | RestorePoint::Entry(_) => Err(Stop::Loss("the backup ends there".to_owned())),
             RestorePoint::Newest | RestorePoint::Time(_) => Ok(()),
         }
     }
@@ -208,7 +322,7 @@ impl RestoredState {
         }
     }
 
-    fn describe_early_end(&self, reason: &str) -> String {
+    fn describe_loss(&self, reason: &str) -> String {
         let revision = self.state.store().revision();
         let corruptions: String = self.corruptions.iter().map(|corruption| format!(" ({corruption})")).collect();
         format!(
@@ -221,7 +335,7 @@ impl RestoredState {
 
     /// Applies a segment's new entries up to `target`, and returns true if `target` was reached.
     /// `end_millis` is the segment's corrected Unix timestamp.
-    fn replay_segment(&mut self, records: Vec<Record>, target: RestorePoint, end_millis: u64) -> Result<bool, String> {
+    fn replay_segment(&mut self, records: Vec<Record>, target: RestorePoint, end_millis: u64) -> io::Result<bool> {
         let (mut index_max, mut revision_max) = (u64::MAX, i64::MAX);
         match target {
             RestorePoint::Newest => {}
@@ -238,22 +352,29 @@ impl RestoredState {
                 index_max = before.max().unwrap_or(0);
             }
         }
-        for record in records {
+        let mut records = records.into_iter();
+        while let Some(record) = records.next() {
             match record {
                 Record::Entry(entry) if entry.index <= self.state.index() => {}
                 Record::Entry(entry) if entry.index > index_max => return Ok(true),
                 Record::Entry(entry) => {
-                    if self.state.apply(entry, revision_max).map_err(|error| error.to_string())? {
+                    if self.state.apply(entry, revision_max)? {
+                        // The previous mark is older than this write.
+                        let next_mark = records.find_map(|record| match record {
+                            Record::TimeMark(mark) if mark.index >= self.state.index() => Some(mark.unix_millis),
+                            Record::TimeMark(_) | Record::Entry(_) => None,
+                        });
+                        self.unix_millis = self.unix_millis.max(next_mark.unwrap_or(end_millis).min(end_millis));
                         return Ok(true);
                     }
                 }
                 Record::TimeMark(TimeMark { index, revision, unix_millis }) if index == self.state.index() => {
                     let replayed_revision = self.state.store().revision();
                     if revision != 0 && replayed_revision != revision {
-                        return Err(format!(
+                        return Err(invalid(format!(
                             "replaying entry {index} yields revision {replayed_revision}, but the member recorded \
                              revision {revision}"
-                        ));
+                        )));
                     }
                     self.unix_millis = self.unix_millis.max(unix_millis.min(end_millis));
                 }

@@ -28,6 +28,9 @@ const KIND_ENTRY: u8 = 1;
 const KIND_TIME_MARK: u8 = 2;
 const KIND_END: u8 = 3;
 
+/// The end of the error for an unknown format.
+pub(super) const NEWER_FORMAT: &str = "use a newer kelson";
+
 /// A record in a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
@@ -83,7 +86,7 @@ pub fn decode(bytes: impl Into<Bytes>) -> Result<Vec<Record>, String> {
     rest.advance(8);
     let format = rest.get_u32_le();
     if format != FORMAT {
-        return Err(format!("segment has format {format}, but this version reads format {FORMAT}: use a newer kelson"));
+        return Err(format!("segment has format {format}, but this version reads format {FORMAT}: {NEWER_FORMAT}"));
     }
     let mut records = Vec::new();
     loop {

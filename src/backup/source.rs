@@ -144,8 +144,17 @@ impl ReplayState {
     /// Fails on I/O errors, or if the file is corrupt (usually [`io::ErrorKind::InvalidData`]).
     pub fn open(disk: &dyn Disk, path: &Path) -> io::Result<Self> {
         let files = DataFiles::temporary(disk.open(path, OpenMode::Read)?.len()?);
-        let LoadedState { store, applied_state } = snapshot::load(disk, path, &files)?;
-        Ok(Self { files, store, applied_state })
+        Ok(Self::new(snapshot::load(disk, path, &files)?, files))
+    }
+
+    /// Continues from a state whose records are in `files`.
+    pub fn new(LoadedState { store, applied_state }: LoadedState, files: Arc<DataFiles>) -> Self {
+        Self { files, store, applied_state }
+    }
+
+    /// Ends the replay.
+    pub fn into_loaded(self) -> LoadedState {
+        LoadedState { store: self.store, applied_state: self.applied_state }
     }
 
     /// Returns the index of the last applied entry.
@@ -174,6 +183,10 @@ impl ReplayState {
             // No client is waiting for the response.
             self.store.apply_with_mode(&command, ResponseMode::StatusOnly);
             spill(&self.store, &self.files)?;
+            // A command that cannot read its records has a wrong result.
+            if self.files.corruption().is_some() {
+                return Err(io::Error::other("a data file that was just written is unreadable"));
+            }
             if self.store.revision() >= revision {
                 return Ok(true);
             }

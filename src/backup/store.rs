@@ -64,7 +64,8 @@ impl Drop for LocalFile {
 /// - An object appears atomically and durably, even if the process is killed during the write.
 /// - After `put` or `put_stream`, the object has been read back and verified, and appears in listings.
 /// - An object whose upload failed may exist. It is deleted only if it is proved corrupt.
-/// - Errors name the location and the object.
+/// - Errors name the location and the object. Their kind is `NotFound` only for a missing object, and
+///   `InvalidData` only for a corrupt one; see [`ReadError`](super::read::ReadError).
 pub trait BackupStore: Send + Sync {
     /// Returns the disk through which to access the files of [`BackupStore::fetch`].
     fn disk(&self) -> Arc<dyn Disk> {
@@ -104,6 +105,27 @@ pub trait BackupStore: Send + Sync {
     /// See [`BackupStore::get`].
     fn reader<'a>(&'a self, name: &'a str) -> io::Result<Box<dyn Read + 'a>>;
 
+    /// Like [`BackupStore::reader`], but starts at `offset`.
+    ///
+    /// # Errors
+    /// See [`BackupStore::get`].
+    fn reader_from<'a>(&'a self, name: &'a str, offset: u64) -> io::Result<Box<dyn Read + 'a>> {
+        skip(self.reader(name)?, offset)
+    }
+
+    /// Returns the stored bytes that the last reader has consumed, or 0 if they are not counted.
+    fn streamed_bytes(&self) -> u64 {
+        0
+    }
+
+    /// Hints that [`BackupStore::get`] will be called for `objects`, in that order.
+    fn prefetch(&self, _objects: Vec<ObjectInfo>) {}
+
+    /// Returns the path at which [`BackupStore::disk`] can read the object in place, if any.
+    fn local_path(&self, _name: &str) -> Option<PathBuf> {
+        None
+    }
+
     /// Makes an object available as a local file. For tools, because a member may have no space for it.
     ///
     /// # Errors
@@ -133,6 +155,12 @@ pub trait BackupStore: Send + Sync {
     /// # Errors
     /// Fails if the store is unreachable or unwritable.
     fn sweep(&self, group: &str) -> io::Result<()>;
+}
+
+/// Discards the first `bytes` of `reader`.
+pub(super) fn skip<R: Read>(mut reader: R, bytes: u64) -> io::Result<R> {
+    io::copy(&mut reader.by_ref().take(bytes), &mut io::sink())?;
+    Ok(reader)
 }
 
 /// A backup store in a directory on a local or network file system.
@@ -252,6 +280,10 @@ impl BackupStore for DirectoryStore {
     fn reader<'a>(&'a self, name: &'a str) -> io::Result<Box<dyn Read + 'a>> {
         let path = self.object_path(name);
         Ok(Box::new(File::open(&path).map_err(with_path(&path))?))
+    }
+
+    fn local_path(&self, name: &str) -> Option<PathBuf> {
+        Some(self.object_path(name))
     }
 
     fn fetch(&self, name: &str) -> io::Result<LocalFile> {

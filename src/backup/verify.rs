@@ -4,9 +4,13 @@
 use std::collections::BTreeSet;
 
 use super::catalog::{BaseBackup, Catalog, Segment, Timeline, parse_timeline};
-use super::segment::{self, Record};
+use super::read::{self, ReadError};
+use super::segment::Record;
 use super::store::BackupStore;
 use crate::storage::etcd_snapshot::verify_stream;
+
+/// The verification stops after the store has failed for this many objects in a row.
+const UNAVAILABLE_MAX: usize = 5;
 
 /// The result of [`verify`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,31 +25,47 @@ pub struct Report {
 
 /// Reads every object in full and checks for gaps between them.
 pub fn verify(store: &dyn BackupStore, catalog: &Catalog) -> Report {
-    let (mut checked, mut missing) = (Vec::new(), Vec::new());
+    let mut report = Report::default();
+    let mut missing = Vec::new();
+    let mut unavailable_count = 0;
     for timeline in &catalog.timelines {
         let Timeline { bases, segments, .. } = timeline;
-        checked.extend(bases.iter().map(|base| (&*base.name, base.bytes, check_base(store, base).err())));
-        checked.extend(
-            segments.iter().map(|segment| (&*segment.name, segment.bytes, check_segment(store, segment).err())),
-        );
-        missing.extend(find_gaps(timeline));
-    }
-    // A running cluster may expire objects during the verification, which is not an error.
-    let has_failed = checked.iter().any(|(.., reason)| reason.is_some());
-    // Expiry never removes everything, so an empty listing means that the store is unavailable.
-    let existing = has_failed.then(|| store.list().ok()).flatten().filter(|items| !items.is_empty());
-    let existing = existing.map(|items| items.into_iter().map(|item| item.name).collect::<BTreeSet<_>>());
-    let is_gone = |name: &str| existing.as_ref().is_some_and(|existing| !existing.contains(name));
-    let mut report = Report::default();
-    for (name, bytes, reason) in checked {
-        if reason.is_some() && is_gone(name) && store.exists(name).is_ok_and(|exists| !exists) {
-            continue;
+        read::prefetch(store, segments);
+        let bases = bases.iter().map(|base| (&base.name, base.bytes, check_base(store, base)));
+        let segments = segments.iter().map(|segment| (&segment.name, segment.bytes, check_segment(store, segment)));
+        for (name, bytes, result) in bases.chain(segments) {
+            let is_unavailable = matches!(result, Err(ReadError::Unavailable(_)));
+            unavailable_count =
+                if is_unavailable && !store.exists(name).unwrap_or(false) { unavailable_count + 1 } else { 0 };
+            match result {
+                Ok(()) => {}
+                Err(ReadError::Missing(reason)) => {
+                    missing.push((name, bytes, reason));
+                    continue;
+                }
+                Err(ReadError::Corrupt(reason)) => report.findings.push(format!("{name}: {reason}")),
+                Err(error) => report.findings.push(format!("{name}: not checked, because it is unavailable: {error}")),
+            }
+            report.objects += 1;
+            report.bytes += bytes;
+            if unavailable_count == UNAVAILABLE_MAX {
+                report.findings.push("the store is unavailable, so the other objects were not checked".to_owned());
+                return report;
+            }
         }
-        report.objects += 1;
-        report.bytes += bytes;
-        report.findings.extend(reason.map(|reason| format!("{name}: {reason}")));
     }
-    report.findings.extend(missing);
+    // A running cluster may expire objects during the verification, which is not an error. Expiry
+    // never removes everything, so an empty listing means that the store is unavailable.
+    let listing = if missing.is_empty() { Vec::new() } else { store.list().unwrap_or_default() };
+    let existing: BTreeSet<_> = listing.into_iter().map(|item| item.name).collect();
+    for (name, bytes, reason) in missing {
+        if existing.is_empty() || existing.contains(name) {
+            report.objects += 1;
+            report.bytes += bytes;
+            report.findings.push(format!("{name}: {reason}"));
+        }
+    }
+    report.findings.extend(catalog.timelines.iter().flat_map(find_gaps));
     if catalog.timelines.is_empty() {
         report.findings.push("no backup found".to_owned());
     }
@@ -60,23 +80,27 @@ pub fn verify(store: &dyn BackupStore, catalog: &Catalog) -> Report {
 }
 
 /// Reads a base backup in full and checks its hash.
-pub(super) fn check_base(store: &dyn BackupStore, base: &BaseBackup) -> Result<(), String> {
-    store.reader(&base.name).and_then(verify_stream).map_err(|error| error.to_string())
+pub(super) fn check_base(store: &dyn BackupStore, base: &BaseBackup) -> Result<(), ReadError> {
+    Ok(store.reader(&base.name).and_then(verify_stream)?)
 }
 
 /// Reads a segment and checks that it holds the entries in its name.
-pub(super) fn check_segment(store: &dyn BackupStore, expected: &Segment) -> Result<(), String> {
-    let records = segment::decode(store.get(&expected.name).map_err(|error| error.to_string())?)?;
+pub(super) fn check_segment(store: &dyn BackupStore, expected: &Segment) -> Result<(), ReadError> {
+    let records = read::segment(store, expected)?;
     let mut next = expected.first;
     for record in records {
         if let Record::Entry(entry) = record {
             if entry.index != next {
-                return Err(format!("found entry {}, expected entry {next}", entry.index));
+                return Err(ReadError::Corrupt(format!("found entry {}, expected entry {next}", entry.index)));
             }
             next += 1;
         }
     }
-    if next == expected.last + 1 { Ok(()) } else { Err(format!("segment ends before entry {next}")) }
+    if next == expected.last + 1 {
+        Ok(())
+    } else {
+        Err(ReadError::Corrupt(format!("segment ends before entry {next}")))
+    }
 }
 
 /// Describes the entries missing between the first base backup and the last segment.

@@ -13,6 +13,7 @@ pub mod first_start;
 pub mod force_new_cluster;
 pub mod identity;
 pub mod recover;
+pub mod replayed_restore;
 pub mod restore;
 pub mod resync;
 pub mod self_heal;

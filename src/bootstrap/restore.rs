@@ -193,15 +193,23 @@ fn restore_on(
     is_replica: bool,
     on_progress: &dyn Fn(u64, u64),
 ) -> Result<Restored, Error> {
+    fill_directory(disk, config, |dir| {
+        with_verified_file(config, source, |file| restore_into(config, dir, file, source, is_replica, on_progress))
+    })
+}
+
+/// Claims the directories, calls `fill`, and marks the restore as complete or removes its files.
+pub(super) fn fill_directory(
+    disk: Arc<dyn Disk>,
+    config: &Config,
+    fill: impl FnOnce(DataDir) -> Result<(DataDir, Restored), Error>,
+) -> Result<Restored, Error> {
     use crate::storage::data_dir::Error::{InUse, OrphanWal};
     let data_dir = check_target_on(&*disk, config)?;
     // Claim the directories first, so that no other process fills them during a slow read.
     let was_created = data_dir::begin_restore(&*disk, data_dir)?;
     let opened = DataDir::open_for_restore(disk.clone(), data_dir, config.wal_dir.as_deref()).map_err(Error::from);
-    let result = opened.and_then(|dir| {
-        with_verified_file(config, source, |file| restore_into(config, dir, file, source, is_replica, on_progress))
-    });
-    match result {
+    match opened.and_then(fill) {
         Ok((mut dir, summary)) => {
             dir.finish_restore().map_err(|error| incomplete(data_dir, error.to_string()))?;
             Ok(summary)
@@ -228,7 +236,7 @@ pub fn restore_simulated(disk: &Arc<dyn Disk>, config: &Config, file: &SnapshotR
     Ok(dir.finish_restore()?)
 }
 
-fn incomplete(data_dir: &Path, reason: String) -> Error {
+pub(super) fn incomplete(data_dir: &Path, reason: String) -> Error {
     Error::Incomplete { dir: data_dir.to_owned(), reason }
 }
 
@@ -242,38 +250,66 @@ fn restore_into(
     on_progress: &dyn Fn(u64, u64),
 ) -> Result<(DataDir, Restored), Error> {
     let data_dir = dir.root().to_owned();
-    let SnapshotHeader { mut meta, applied, bump_marker } = SnapshotHeader::read(file, source)?;
-    meta.end_migration();
-    meta.is_replica = is_replica;
-    // Normalize the metadata by passing it through a store.
-    let meta = build_store(meta, &DataFiles::in_memory(), std::iter::empty(), source)?.meta();
-    // All members must start at the same log position, whichever tool restored them, so use
-    // etcdutl's.
-    let members = identity::initial_members(config).len() as u64;
-    let first = if members > 1 { log_id(1, members) } else { applied };
-    let applied_state =
-        AppliedState { log_id: Some(first), membership: membership(config, first)?, ..AppliedState::default() };
-    let mut summary = Restored {
-        data_dir: data_dir.clone(),
-        revision: meta.revision,
-        compact_revision: meta.compact_revision,
-        keys: 0,
-        leases: meta.leases.len(),
-        alarms: meta.alarms.len(),
-        users: meta.auth.as_ref().map_or(0, |auth| auth.users.len()),
-        roles: meta.auth.as_ref().map_or(0, |auth| auth.roles.len()),
-    };
-    let content =
-        Conversion::new(applied_state, meta, RecordSource { file, marker_revision: bump_marker, on_progress })?;
-    summary.keys = content.keys() as i64;
+    let initial = InitialState::new(config, SnapshotHeader::read(file, source)?, source, is_replica)?;
+    let records = RecordSource { file, marker_revision: initial.bump_marker, on_progress };
+    let content = Conversion::new(initial.applied_state.clone(), initial.meta.clone(), records)?;
     let mut dir = dir.unlock(&config.encryption)?;
-    identity::save_ids(&dir, config.member_id(), config.cluster_id())
-        .map_err(|error| incomplete(&data_dir, error.to_string()))?;
-    dir.set_restored(true).map_err(|error| incomplete(&data_dir, error.to_string()))?;
-    let suffix = LogSuffix::after_restore(applied.leader_id.term);
-    write_wal_and_snapshot(&mut dir, config, config.member_id(), &content, suffix)
+    save_identity(&dir, config)?;
+    write_wal_and_snapshot(&mut dir, config, config.member_id(), &content, initial.log_suffix())
         .map_err(|reason| incomplete(&data_dir, reason))?;
-    Ok((dir, summary))
+    Ok((dir, initial.summary(data_dir, content.keys() as i64)))
+}
+
+/// The state of a restored member, other than its records.
+pub(super) struct InitialState {
+    pub applied_state: AppliedState,
+    pub meta: Meta,
+    /// See [`SnapshotHeader::bump_marker`].
+    pub bump_marker: Option<i64>,
+    /// The last term of the old cluster.
+    old_term: u64,
+}
+
+impl InitialState {
+    pub fn new(config: &Config, header: SnapshotHeader, source: &Source, is_replica: bool) -> Result<Self, Error> {
+        let SnapshotHeader { mut meta, applied, bump_marker } = header;
+        meta.end_migration();
+        meta.is_replica = is_replica;
+        // Normalize the metadata by passing it through a store.
+        let meta = build_store(meta, &DataFiles::in_memory(), std::iter::empty(), source)?.meta();
+        // All members must start at the same log position, whichever tool restored them, so use
+        // etcdutl's.
+        let members = identity::initial_members(config).len() as u64;
+        let first = if members > 1 { log_id(1, members) } else { applied };
+        let applied_state =
+            AppliedState { log_id: Some(first), membership: membership(config, first)?, ..AppliedState::default() };
+        Ok(Self { applied_state, meta, bump_marker, old_term: applied.leader_id.term })
+    }
+
+    pub fn log_suffix(&self) -> LogSuffix {
+        LogSuffix::after_restore(self.old_term)
+    }
+
+    pub fn summary(&self, data_dir: PathBuf, keys: i64) -> Restored {
+        let meta = &self.meta;
+        Restored {
+            data_dir,
+            revision: meta.revision,
+            compact_revision: meta.compact_revision,
+            keys,
+            leases: meta.leases.len(),
+            alarms: meta.alarms.len(),
+            users: meta.auth.as_ref().map_or(0, |auth| auth.users.len()),
+            roles: meta.auth.as_ref().map_or(0, |auth| auth.roles.len()),
+        }
+    }
+}
+
+/// Records the member's IDs, and that it was restored.
+pub(super) fn save_identity(dir: &DataDir, config: &Config) -> Result<(), Error> {
+    identity::save_ids(dir, config.member_id(), config.cluster_id())
+        .map_err(|error| incomplete(dir.root(), error.to_string()))?;
+    dir.set_restored(true).map_err(|error| incomplete(dir.root(), error.to_string()))
 }
 
 /// Fails unless the directory named by `flag` is vacant; see [`data_dir::is_vacant`].
@@ -321,7 +357,7 @@ pub(crate) fn with_verified_file<T>(
 }
 
 /// The contents of a snapshot file other than its records.
-struct SnapshotHeader {
+pub(super) struct SnapshotHeader {
     meta: Meta,
     /// The last applied log ID recorded in the file.
     applied: LogId,
@@ -332,12 +368,17 @@ struct SnapshotHeader {
 
 impl SnapshotHeader {
     fn read(file: &SnapshotReader, source: &Source) -> Result<Self, Error> {
+        Self::read_at(file, source, last_revision(file, &source.file)?)
+    }
+
+    /// Reads the header of a state whose newest record has `last_revision`.
+    pub fn read_at(file: &SnapshotReader, source: &Source, last_revision: i64) -> Result<Self, Error> {
         let file_meta = file.meta()?;
         let compact_revision = [file_meta.scheduled_compact, file_meta.finished_compact];
         let compact_revision = compact_revision.into_iter().flatten().map(|revision| revision.main).max().unwrap_or(0);
         // If all keys were deleted and compacted, only the compacted revision records the latest
         // revision.
-        let newest = last_revision(file, &source.file)?.max(compact_revision).max(1);
+        let newest = last_revision.max(compact_revision).max(1);
         let bump = source.bump_revision;
         let revision = i64::try_from(bump)
             .ok()
@@ -460,17 +501,18 @@ pub(crate) fn write_wal_and_snapshot(
     content: &impl SnapshotContent,
     suffix: LogSuffix,
 ) -> Result<(), String> {
-    let to_message = |error: &dyn std::fmt::Display| error.to_string();
-    let (wal, _) = open_wal(dir, dir.disk().clone()).map_err(|error| to_message(&error))?;
-    let applied = content.applied_state().log_id.ok_or("the state has no applied entry")?;
-    log_store::start_log_after(&wal, member_id, applied, suffix.term).map_err(|error: io::Error| to_message(&error))?;
-    log_store::append(&wal, suffix.entries).map_err(|error: io::Error| to_message(&error))?;
-    // Stop the WAL thread before the directory is marked as complete.
-    drop(wal);
-    let snapshots =
-        Snapshots::for_replacement(dir, config.compresses_encrypted()).map_err(|error| to_message(&error))?;
-    snapshots.save_initial(content).map_err(|error| to_message(&error))?;
-    Ok(())
+    write_wal(dir, member_id, content.applied_state(), suffix)?;
+    Snapshots::for_replacement(dir, config.compresses_encrypted())
+        .and_then(|snapshots| snapshots.save_initial(content))
+        .map_err(|error| error.to_string())
+}
+
+/// Durably writes a WAL that continues after `state`, and closes it.
+pub(super) fn write_wal(dir: &DataDir, member_id: u64, state: &AppliedState, suffix: LogSuffix) -> Result<(), String> {
+    let (wal, _) = open_wal(dir, dir.disk().clone()).map_err(|error| error.to_string())?;
+    let applied = state.log_id.ok_or("the state has no applied entry")?;
+    log_store::start_log_after(&wal, member_id, applied, suffix.term).map_err(|error| error.to_string())?;
+    log_store::append(&wal, suffix.entries).map_err(|error| error.to_string())
 }
 
 fn open_wal(dir: &DataDir, disk: Arc<dyn Disk>) -> Result<(Wal, wal::WalState), wal::Error> {

@@ -37,14 +37,20 @@ pub fn flush(
 /// # Errors
 /// Fails on an I/O error.
 pub fn spill(store: &Store, dir: &Arc<DataFiles>) -> io::Result<()> {
-    if store.unflushed_bytes() >= dir.file_bytes() {
-        while !store.compact_slice(store.revision(), COMPACTION_STEP_KEYS).done {}
-        flush(store, &store.unflushed(), dir, 0)?;
-        store.files().iter().filter(|file| file.needs_weighing()).try_for_each(|file| file.weigh_records())?;
-        while let Some(files) = gc::select(&store.files(), dir, Effort::Normal) {
-            gc::rewrite(store, files, dir)?;
-            dir.remove_unused();
-        }
+    if store.unflushed_bytes() >= dir.file_bytes() { flush_and_collect(store, dir) } else { Ok(()) }
+}
+
+/// Finishes the compaction of a store that has no flusher, flushes it and collects garbage. Blocks.
+///
+/// # Errors
+/// Fails on an I/O error.
+pub fn flush_and_collect(store: &Store, dir: &Arc<DataFiles>) -> io::Result<()> {
+    while !store.compact_slice(store.revision(), COMPACTION_STEP_KEYS).done {}
+    flush(store, &store.unflushed(), dir, 0)?;
+    store.files().iter().filter(|file| file.needs_weighing()).try_for_each(|file| file.weigh_records())?;
+    while let Some(files) = gc::select(&store.files(), dir, Effort::Normal) {
+        gc::rewrite(store, files, dir)?;
+        dir.remove_unused();
     }
     Ok(())
 }

@@ -3,6 +3,7 @@
 
 mod health;
 pub mod network;
+mod reading;
 mod schedules;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,7 @@
 //! Errors of object-store requests.
 
 use std::error::Error;
+use std::io::ErrorKind;
 
 use object_store::client::{HttpError, HttpErrorKind};
 
@@ -17,6 +18,23 @@ pub fn transient(error: reqwest::Error) -> HttpError {
     let kind = if error.is_connect() { HttpErrorKind::Connect } else { HttpErrorKind::Interrupted };
     // The URL may hold a SAS token.
     HttpError::new(kind, error.without_url())
+}
+
+/// Returns `NotFound` for a missing object, `ResourceBusy` for an outage, and otherwise `Other`.
+pub fn kind(error: &object_store::Error) -> ErrorKind {
+    if matches!(error, object_store::Error::NotFound { .. }) {
+        return ErrorKind::NotFound;
+    }
+    // `object_store` exposes neither the status nor the TLS error, except in the message.
+    let text = describe(error);
+    let is_outage = match text.split_once("status code: ") {
+        Some((_, status)) => ["5", "408", "429"].iter().any(|start| status.starts_with(start)),
+        None if text.contains("invalid peer certificate") => false,
+        None => std::iter::successors(error.source(), |&cause| cause.source())
+            .filter_map(|cause| cause.downcast_ref::<HttpError>())
+            .any(|cause| cause.kind() != HttpErrorKind::Unknown),
+    };
+    if is_outage { ErrorKind::ResourceBusy } else { ErrorKind::Other }
 }
 
 /// Formats an error and its chain of causes as one line of printable text.

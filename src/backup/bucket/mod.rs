@@ -19,8 +19,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-use object_store::ObjectStoreExt;
 use object_store::path::Path as Location;
+use object_store::{GetOptions, GetRange, ObjectStoreExt};
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 
@@ -97,8 +97,7 @@ impl Bucket {
     fn block_on<T>(&self, name: &str, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
         let runtime = self.runtime.as_ref().expect("the runtime is taken only on drop");
         runtime.block_on(request).map_err(|error| {
-            let is_missing = matches!(error, object_store::Error::NotFound { .. });
-            let kind = if is_missing { io::ErrorKind::NotFound } else { io::ErrorKind::Other };
+            let kind = error::kind(&error);
             io::Error::new(kind, format!("{}/{name}: {}", self.url.trim_end_matches('/'), error::describe(&error)))
         })
     }
@@ -198,6 +197,21 @@ impl BackupStore for Bucket {
 
     fn reader<'a>(&'a self, name: &'a str) -> io::Result<Box<dyn Read + 'a>> {
         let mut chunks = self.block_on(name, self.store.get(&self.location(name)))?.into_stream();
+        Ok(Box::new(ChunkReader::new(move || self.block_on(name, chunks.try_next()))))
+    }
+
+    fn reader_from<'a>(&'a self, name: &'a str, offset: u64) -> io::Result<Box<dyn Read + 'a>> {
+        if offset == 0 {
+            return self.reader(name);
+        }
+        let options = GetOptions { range: Some(GetRange::Offset(offset)), ..GetOptions::default() };
+        let mut chunks = match self.block_on(name, self.store.get_opts(&self.location(name), options)) {
+            // Some proxies do not support ranges.
+            Err(error) if error.kind() == io::ErrorKind::Other => {
+                return super::store::skip(self.reader(name)?, offset);
+            }
+            response => response?.into_stream(),
+        };
         Ok(Box::new(ChunkReader::new(move || self.block_on(name, chunks.try_next()))))
     }
 

@@ -197,6 +197,27 @@ pub fn load(disk: &dyn Disk, path: &Path, dir: &Arc<DataFiles>) -> io::Result<Lo
     import(&SnapshotReader::open_on(disk, path)?, dir, |_| Ok(()))?.load()
 }
 
+/// Like [`load`], but verifies on a second thread, and calls `on_progress(done_bytes, total_bytes)`.
+///
+/// # Errors
+/// See [`load`].
+pub fn load_with_progress(
+    disk: &dyn Disk,
+    path: &Path,
+    dir: &Arc<DataFiles>,
+    on_progress: &dyn Fn(u64, u64),
+) -> io::Result<LoadedState> {
+    let reader = SnapshotReader::open_on(disk, path)?;
+    let (verified, manifest) = reader.while_verifying(disk, || {
+        copy_records(&reader, dir, |copied_bytes, _| {
+            on_progress(copied_bytes, reader.used_bytes());
+            Ok(())
+        })
+    })?;
+    verified?;
+    manifest?.load()
+}
+
 /// Verifies a snapshot file, and copies its records to new files in `dir`. Calls `check_space`
 /// after each `SPACE_CHECK_BYTES`, with the most bytes that it may write until the next call.
 pub(super) fn import(
@@ -205,13 +226,26 @@ pub(super) fn import(
     check_space: impl Fn(u64) -> io::Result<()>,
 ) -> io::Result<Manifest> {
     reader.verify_hash()?;
-    let ((applied_state, meta), mut writer) = (read_kelson_bucket(reader)?, Writer::new(dir));
+    copy_records(reader, dir, |_, writer| check_space((SPACE_CHECK_BYTES + writer.pending_bytes()) as u64))
+}
+
+/// Copies the records to new files in `dir`. Calls `on_step` after each `SPACE_CHECK_BYTES`, with the
+/// bytes read so far.
+fn copy_records(
+    reader: &SnapshotReader,
+    dir: &Arc<DataFiles>,
+    on_step: impl Fn(u64, &Writer) -> io::Result<()>,
+) -> io::Result<Manifest> {
+    let (applied_state, meta) = read_kelson_bucket(reader)?;
+    let mut writer = Writer::new(dir);
+    let mut copied_bytes = 0;
     let mut unchecked_bytes = 0;
     for item in records(reader)? {
         let (revision, is_tombstone, record) = item?;
         unchecked_bytes += record.size();
         if unchecked_bytes >= SPACE_CHECK_BYTES {
-            check_space((SPACE_CHECK_BYTES + writer.pending_bytes()) as u64)?;
+            copied_bytes += unchecked_bytes as u64;
+            on_step(copied_bytes, &writer)?;
             unchecked_bytes = 0;
         }
         if revision.main <= meta.revision {

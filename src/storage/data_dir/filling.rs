@@ -4,8 +4,10 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use super::error::io_error;
+use super::keys::KEY_FILES;
 use super::{
     DataDir, Error, IMPORTING, LOCK, LOST_AND_FOUND, MEMBER, Paths, RESTORING, UNSTARTED, VERSION, WAL_OF_IMPORT,
     ensure_dir, etcd_files, ignore_not_writable, kind, list, locks, pairing, parse_wal_file_name, remove_all,
@@ -13,7 +15,7 @@ use super::{
 };
 use crate::storage::fs::{self, Disk, Kind};
 
-/// Prefix of the temporary directory that a restore from backups creates in its target.
+/// Prefix of the temporary directory that an earlier release's restore may leave in its target.
 pub const TEMP_DIR_PREFIX: &str = ".kelson-restore-";
 /// Entries that may remain in the data directory after `member/` has been removed.
 const LEFTOVERS: [&str; 6] = [LOST_AND_FOUND, LOCK, VERSION, "version.new", RESTORING, "fixtures"];
@@ -108,6 +110,28 @@ pub fn abort_restore(disk: &dyn Disk, data_dir: &Path, wal_dir: Option<&Path>, i
     remove_dir_unless_mounted(disk, &paths.member).map_err(io_error("remove", &paths.member))?;
     ignore_not_writable(set_marker(disk, &data_dir.join(RESTORING), false))?;
     if is_created { remove_all(disk, data_dir).map_err(io_error("remove", data_dir)) } else { Ok(()) }
+}
+
+/// Removes what a restore from backups has left if it was interrupted before it gave the directory an
+/// identity and a WAL. Leaves every other directory as it is. Fails if that restore still runs.
+pub fn discard_interrupted_replay(disk: &Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), Error> {
+    super::check_paths(data_dir, wal_dir)?;
+    let paths = Paths::new(data_dir, wal_dir);
+    let names = list(&**disk, &paths.member)?;
+    let is_bookkeeping = |name: &str| [RESTORING, LOCK, LOST_AND_FOUND].contains(&name) || pairing::is_label(name);
+    let is_from_replay = |name: &String| {
+        is_bookkeeping(name)
+            || KEY_FILES.contains(&name.trim_end_matches(".new"))
+            || [&paths.state, &paths.wal].contains(&&paths.member.join(name))
+    };
+    if names.iter().any(|name| name == RESTORING)
+        && names.iter().all(is_from_replay)
+        && list(&**disk, &paths.wal)?.iter().all(|name| is_bookkeeping(name))
+    {
+        drop(DataDir::open_for_restore(disk.clone(), data_dir, wal_dir)?);
+        abort_restore(&**disk, data_dir, wal_dir, false)?;
+    }
+    Ok(())
 }
 
 impl DataDir {

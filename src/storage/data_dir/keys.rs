@@ -14,7 +14,7 @@ use crate::storage::encryption::{self, Cipher};
 use crate::storage::fs::{self, Disk};
 
 /// File names of the two copies, under `member/`.
-const KEY_FILES: [&str; 2] = ["keys", "keys.copy"];
+pub(super) const KEY_FILES: [&str; 2] = ["keys", "keys.copy"];
 /// Appended to the names of corrupt copies.
 const QUARANTINE_SUFFIX: &str = ".damaged";
 

@@ -25,7 +25,7 @@ pub fn s3(endpoint: &str, more: &[(&'static str, &str)]) -> Variables {
 }
 
 /// Runs a member until its backup can be restored.
-async fn back_up(url: &str, environment: &Variables) {
+pub async fn back_up(url: &str, environment: &Variables) {
     let scratch = tempfile::tempdir().unwrap();
     let mut member =
         Member::new(scratch.path(), "m").with(&[format!("--backup-url={url}"), "--backup-log-interval=20ms".into()]);

@@ -7,10 +7,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kelson::Config;
-use kelson::config::go_parse::{byte_size, parse_duration_or_zero};
+use kelson::config::go_parse::parse_duration_or_zero;
 use kelson::config::{Discovery, endpoint};
 use kelson::internal::api::grpc::maintenance::UNLESS_ENCRYPTED;
-use kelson::internal::base::clock::Clock;
 use kelson::internal::storage::etcd_snapshot::SnapshotReader;
 use kelson::internal::storage::fs::{Disk, File};
 use kelson::proto::etcdserverpb::auth_client::AuthClient;
@@ -22,8 +21,9 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
-use crate::args::{Flag, Matches, are_hints_allowed, option, switch};
+use crate::args::{Flag, Matches, option, switch};
 use crate::client::dial::Remote;
+use crate::process::progress::Progress;
 
 /// The connection flags. `--endpoints` must stay first.
 pub const FLAGS: &[Flag] = &[
@@ -52,13 +52,8 @@ const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(6);
 /// The error from Authenticate when auth is disabled. The client then needs no token.
 const AUTH_DISABLED: &str = "authentication is not enabled";
-const BAR_COLUMNS: usize = 30;
 /// Frames are read one at a time, so HTTP/2's default of 16 KiB limits throughput.
 const FRAME_BYTES_MAX: u32 = 256 << 10;
-/// The interval between redraws of the progress bar.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-/// The interval between progress lines in a pipe or file.
-const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A member to read from, with its connection settings.
 #[derive(Clone)]
@@ -379,61 +374,6 @@ impl TrailerVerifier {
     }
 }
 
-/// A progress indicator on stderr. Redraws one line on a terminal, and otherwise appends lines.
-pub struct Progress {
-    clock: Clock,
-    is_enabled: bool,
-    is_terminal: bool,
-    interval: Duration,
-    next_update: Duration,
-}
-
-impl Progress {
-    /// Starts tracking an operation.
-    pub fn new() -> Self {
-        let is_terminal = io::stderr().is_terminal();
-        let interval = if is_terminal { PROGRESS_INTERVAL } else { PROGRESS_LINE_INTERVAL };
-        Self { clock: Clock::system(), is_enabled: are_hints_allowed(), is_terminal, interval, next_update: interval }
-    }
-
-    /// Reports that `bytes` of `total` are done. Redraws are rate-limited, so this is cheap enough
-    /// to call for every record.
-    pub fn update(&mut self, bytes: u64, total: u64) {
-        if self.is_enabled && self.clock.now() >= self.next_update {
-            self.next_update = self.clock.now() + self.interval;
-            self.draw(&render_bar(bytes, total));
-        }
-    }
-
-    /// Shows a message immediately, for a phase of unknown length.
-    pub fn set_message(&mut self, text: &str) {
-        if self.is_enabled && (self.is_terminal || self.clock.now() >= self.interval) {
-            self.next_update += PROGRESS_INTERVAL;
-            self.draw(text);
-        }
-    }
-
-    /// Shows one line. A write error disables further output.
-    fn draw(&mut self, text: &str) {
-        let (start, end) = if self.is_terminal { ("\r", "\x1b[K") } else { ("", "\n") };
-        self.is_enabled = write!(io::stderr(), "{start}{text}{end}").is_ok();
-    }
-}
-
-impl Drop for Progress {
-    fn drop(&mut self) {
-        if self.is_enabled && self.is_terminal && self.next_update > PROGRESS_INTERVAL {
-            self.draw("");
-        }
-    }
-}
-
-/// Renders a progress bar followed by the byte counts.
-fn render_bar(bytes: u64, total: u64) -> String {
-    let filled = (u128::from(bytes.min(total)) * BAR_COLUMNS as u128 / u128::from(total.max(1))) as usize;
-    format!("[{:BAR_COLUMNS$}] {} of {}", "=".repeat(filled), byte_size(bytes), byte_size(total))
-}
-
 /// Returns the message of the innermost error, usually from the OS. The transport errors that wrap
 /// it add no information.
 pub fn root_cause(error: &dyn Error) -> String {
@@ -467,13 +407,6 @@ mod tests {
         let seconds = Duration::from_secs;
         let intervals = [None, Some(seconds(2)), Some(seconds(30))].map(keepalive_interval);
         assert_eq!(intervals, [seconds(10), seconds(10), seconds(30)]);
-    }
-
-    #[test]
-    fn progress_bar_fills_proportionally() {
-        assert_eq!(render_bar(1000, 3000), "[==========                    ] 1.0 kB of 3.0 kB");
-        let filled = |bytes, total| render_bar(bytes, total).matches('=').count();
-        assert_eq!([filled(0, 0), filled(9, 1), filled(u64::MAX, u64::MAX)], [0, BAR_COLUMNS, BAR_COLUMNS]);
     }
 
     #[test]

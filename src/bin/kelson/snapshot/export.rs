@@ -9,8 +9,8 @@ use kelson::restore::Source;
 use parking_lot::Mutex;
 
 use crate::args::{Command, CommandError, Flag, Matches, exit, option, switch};
-use crate::client::session::Progress;
 use crate::common::{KEY_FILE, KMS, plural, warn_about_reused_revisions};
+use crate::process::progress::Progress;
 
 /// The `export` command group.
 pub const GROUP: Command = Command {

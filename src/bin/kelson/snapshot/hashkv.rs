@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 
 use super::output::{self, Item};
 use crate::args::{Command, CommandError, Flag, Matches, exit, option};
-use crate::client::session::Progress;
 use crate::common::{KEY_FILE, KMS, encryption};
+use crate::process::progress::Progress;
 
 /// The `hashkv` command.
 pub const COMMAND: Command = Command {

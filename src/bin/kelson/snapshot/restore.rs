@@ -7,14 +7,15 @@ use std::path::{Path, PathBuf};
 
 use kelson::Config;
 use kelson::config::Parsed;
-use kelson::internal::backup;
-use kelson::internal::storage::data_dir::TEMP_DIR_PREFIX;
+use kelson::internal::backup::read::Workspace;
+use kelson::internal::bootstrap::replayed_restore;
 use kelson::restore::{self, Restored, Source};
 
 use crate::args::{Command, CommandError, Flag, Matches, exit, option, switch};
-use crate::client::session::Progress;
+use crate::cmd::backup::replay;
 use crate::common::{KEY_FILE, KMS, plural, warn_about_reused_revisions};
 use crate::process::memory_tuning;
+use crate::process::progress::Progress;
 
 /// The `restore` command.
 pub const COMMAND: Command = Command {
@@ -110,42 +111,43 @@ const SERVER_FLAGS: [&str; 8] = [
 
 /// Runs the command.
 pub fn run(matches: &Matches) -> Result<String, CommandError> {
-    memory_tuning::tune_for_throughput();
-    let mut source = parse_source(matches).map_err(CommandError::Usage)?;
+    let source = parse_source(matches).map_err(CommandError::Usage)?;
     let config = config(matches).map_err(CommandError::Usage)?;
     let is_replica = matches.try_is_on("replica").map_err(CommandError::Usage)?;
     if is_replica && source.bump_revision > 0 {
         return Err(CommandError::Usage(format!("--replica and --{BUMP} are mutually exclusive")));
     }
+    check_kind_of_source(matches, &source).map_err(CommandError::Failed)?;
     let Some(from) = matches.value("from") else {
         return Ok(format_summary(&restore(&config, &source, is_replica)?));
     };
-    restore::check(&config).map_err(CommandError::failed)?;
-    // Stage the snapshot on the new directory's file system, which needs that much free space
-    // anyway. Use the nearest existing directory, because the parent of a mount point may not be
-    // writable.
-    let data_dir = config.data_dir.as_deref().unwrap_or(Path::new("."));
-    let temp_parent = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
-    let temp_dir = tempfile::Builder::new().prefix(TEMP_DIR_PREFIX).tempdir_in(temp_parent);
-    let temp_dir = temp_dir
-        .map_err(|error| CommandError::Failed(format!("cannot write in {}: {error}", temp_parent.display())))?;
-    source.file = temp_dir.path().join("snapshot.db");
-    let restore_point = backup::write_snapshot(from, matches.value("at"), &config.encryption, &source.file)
-        .map_err(CommandError::Failed)?;
-    let restored = restore(&config, &source, is_replica)?;
+    let mut restore_point = String::new();
+    let restored = replayed_restore::restore(&config, source.bump_revision, is_replica, |files| {
+        let workspace = Workspace::new(files.clone(), files.path());
+        let replayed = replay(from, matches.value("at"), &config.encryption, workspace)?;
+        restore_point = replayed.to_string();
+        Ok(replayed.state.into_loaded())
+    });
+    let restored = restored.map_err(CommandError::failed)?;
+    warn_unless_bumped(&restored, &source, is_replica);
     Ok(format!("Found {restore_point}\n{}", format_summary(&restored)))
 }
 
 fn restore(config: &Config, source: &Source, is_replica: bool) -> Result<Restored, CommandError> {
+    memory_tuning::tune_for_throughput();
     let progress = RefCell::new(Progress::new());
     let on_progress = |bytes, total| progress.borrow_mut().update(bytes, total);
     let restore = if is_replica { restore::restore_replica } else { restore::restore_with_progress };
     let restored = restore(config, source, &on_progress).map_err(CommandError::failed)?;
     drop(progress);
+    warn_unless_bumped(&restored, source, is_replica);
+    Ok(restored)
+}
+
+fn warn_unless_bumped(restored: &Restored, source: &Source, is_replica: bool) {
     if source.bump_revision == 0 && !is_replica {
         warn_about_reused_revisions(restored.revision, "restore with --bump-revision 1000000000 --mark-compacted");
     }
-    Ok(restored)
 }
 
 /// Builds the new member's configuration from the flags.
@@ -183,6 +185,18 @@ fn parse_source(matches: &Matches) -> Result<Source, String> {
         (None, None, _) => matches.single_arg("FILE")?.into(),
     };
     Ok(Source { file, skip_hash_check: matches.try_is_on("skip-hash-check")?, bump_revision })
+}
+
+/// Rejects a snapshot file that is given as backups, and the reverse.
+fn check_kind_of_source(matches: &Matches, source: &Source) -> Result<(), String> {
+    if let Some(from) = matches.value("from").filter(|from| Path::new(from).is_file()) {
+        return Err(format!("{from} is a file: to restore a snapshot file, name it without --from"));
+    }
+    let name = source.file.to_string_lossy();
+    if source.file.is_dir() || name.contains("://") && !source.file.exists() {
+        return Err(format!("{name} is not a snapshot file: to restore continuous backups, use kelson restore --from"));
+    }
+    Ok(())
 }
 
 fn format_summary(restored: &Restored) -> String {

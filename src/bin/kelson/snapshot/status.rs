@@ -12,8 +12,8 @@ use kelson::proto::Fields;
 
 use super::output::{self, Item};
 use crate::args::{Command, CommandError, Flag, Matches, exit, switch};
-use crate::client::session::Progress;
 use crate::common::{KEY_FILE, KMS, encryption};
+use crate::process::progress::Progress;
 
 /// The `status` command.
 pub const COMMAND: Command = Command {

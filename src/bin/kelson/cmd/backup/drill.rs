@@ -4,14 +4,13 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use kelson::internal::backup;
-use kelson::internal::backup::restore::{ComparedBases, compare};
+use kelson::internal::backup::restore::{ComparedBases, restore_and_compare};
 use kelson::internal::storage::fs::{Disk, SimDisk};
 use kelson::{Config, Server};
 
 use super::{FROM, open};
 use crate::args::{Command, CommandError, Matches, exit};
-use crate::common::{KEY_FILE, KMS, encryption};
+use crate::common::{KEY_FILE, KMS};
 
 /// The `drill` command.
 pub const COMMAND: Command = Command {
@@ -22,8 +21,8 @@ pub const COMMAND: Command = Command {
 in-memory member that has no listeners, and compares its hash with the backup's. If there are two
 snapshots, also replays the log on the older one and compares the result with the newer one.
 
-Needs two to three times the data size in memory. Nothing is written to disk, except that a snapshot
-in an object store is downloaded to TMPDIR. An encrypted snapshot stays encrypted there.",
+Needs two to three times the data size in memory, and up to three times in TMPDIR. The data of an
+encrypted backup stays encrypted there.",
     flags: &[FROM, KEY_FILE, KMS],
     run_blocking: Some(run),
     usage_exit_code: exit::USAGE,
@@ -33,10 +32,10 @@ in an object store is downloaded to TMPDIR. An encrypted snapshot stays encrypte
 /// Runs the command.
 pub fn run(matches: &Matches) -> Result<String, CommandError> {
     let (backup_store, catalog) = open(matches)?;
-    let comparison = compare(&*backup_store, &catalog).map_err(CommandError::Failed)?;
-    let (disk, file): (Arc<dyn Disk>, _) = (Arc::new(SimDisk::new()), Path::new("/snapshot.db"));
-    let restored = backup::write_snapshot_on(super::location(matches)?, None, &encryption(matches), &disk, file)
-        .map_err(CommandError::Failed)?;
+    let (restored, comparison) = restore_and_compare(&*backup_store, &catalog).map_err(CommandError::Failed)?;
+    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new());
+    let file = Path::new("/snapshot.db");
+    restored.state.write(&disk, file).map_err(CommandError::failed)?;
     let expected = restored.state.store().hash_kv(0).map_err(CommandError::failed)?;
     let restore_point = restored.to_string();
     // Free this copy of the state before the member loads its own.

@@ -3,17 +3,21 @@
 //! This module handles arguments and output. The library's `backup` module does the work.
 
 mod drill;
+mod reading;
 
 use std::fmt::Write;
 use std::path::Path;
 
 use kelson::config::go_parse::byte_size;
 use kelson::internal::backup::catalog::{Catalog, Timeline};
+use kelson::internal::backup::read::Workspace;
 use kelson::internal::backup::store::BackupStore;
+use kelson::internal::backup::timestamp;
 use kelson::internal::backup::verify::{Report, find_gaps, verify};
-use kelson::internal::backup::{self, timestamp};
+use kelson::internal::storage::fs::parent_of;
 use serde_json::{Value, json};
 
+pub use self::reading::{open_location, replay};
 use crate::args::{Command, CommandError, Flag, Matches, exit, option};
 use crate::common::{KEY_FILE, KMS, WRITE_OUT, encryption, is_json, json_line};
 use crate::snapshot::plaintext::{self, OutputMode};
@@ -67,7 +71,9 @@ const SAVE: Command = Command {
     usage: "FILE --from LOCATION [--at REVISION|TIME]",
     short: "Save a point in time as a snapshot file in etcd's format",
     long: "Saves a point in time as a snapshot file in etcd's format. If encryption keys are given, the file is
-encrypted. Pass --in-clear for an unencrypted file that etcd's tools can read.",
+encrypted. Pass --in-clear for an unencrypted file that etcd's tools can read.
+
+Temporary files are created beside FILE, and take up to as much space again.",
     flags: &[FROM, AT, KEY_FILE, KMS, plaintext::FLAG],
     run_blocking: Some(save),
     usage_exit_code: exit::USAGE,
@@ -80,7 +86,7 @@ fn location(matches: &Matches) -> Result<&str, CommandError> {
 
 fn open(matches: &Matches) -> Result<(std::sync::Arc<dyn BackupStore>, Catalog), CommandError> {
     matches.reject_args_after(0).map_err(CommandError::Usage)?;
-    backup::open(location(matches)?, &encryption(matches)).map_err(CommandError::Failed)
+    open_location(location(matches)?, &encryption(matches)).map_err(CommandError::Failed)
 }
 
 fn save(matches: &Matches) -> Result<String, CommandError> {
@@ -91,8 +97,10 @@ fn save(matches: &Matches) -> Result<String, CommandError> {
     // An encrypted backup cannot be read without keys, so unencrypted output is the default only
     // for unencrypted backups.
     let (from, at, output) = (location(matches)?, matches.value("at"), OutputMode::new(matches)?);
-    let restored = backup::write_snapshot_on(from, at, &encryption(matches), &output.disk(), Path::new(file))
-        .map_err(CommandError::Failed)?;
+    let path = Path::new(file);
+    let workspace = Workspace::temporary_in(parent_of(path)).map_err(CommandError::failed)?;
+    let restored = replay(from, at, &encryption(matches), workspace).map_err(CommandError::Failed)?;
+    restored.state.write(&output.disk(), path).map_err(CommandError::failed)?;
     Ok(format!("Found {restored}\nSnapshot saved at {file}\n{}", output.notice()))
 }
 

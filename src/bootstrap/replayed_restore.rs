@@ -1,0 +1,86 @@
+//! Creates a data directory from a state that is replayed straight into its data files. Called by
+//! `kelson restore --from`.
+//!
+//! The result equals that of exporting the state and restoring the snapshot file, so the members of
+//! one cluster may be restored either way.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::restore::{
+    Error, InitialState, Restored, SnapshotHeader, Source, fill_directory, incomplete, save_identity, write_wal,
+};
+use crate::config::Config;
+use crate::persist::applied_state::LoadedState;
+use crate::persist::flush::{flush, flush_and_collect};
+use crate::persist::manifest::Manifest;
+use crate::persist::raft_types::log_id;
+use crate::persist::snapshot::{Snapshots, StateView};
+use crate::proto::Record;
+use crate::state::{Revision, Store};
+use crate::storage::data_dir;
+use crate::storage::data_file::{DataFiles, Writer};
+use crate::storage::etcd_snapshot::SnapshotReader;
+use crate::storage::fs::{Disk, RealDisk, SimDisk};
+
+/// Creates `config.data_dir` from the state that `replay` builds in the given data files. Blocks
+/// until everything is durable. Discards an earlier attempt that was interrupted during its replay.
+///
+/// # Errors
+/// See [`Error`]. The message of `replay` is returned as [`Error::Config`].
+pub fn restore(
+    config: &Config,
+    bump_revision: u64,
+    is_replica: bool,
+    replay: impl FnOnce(&Arc<DataFiles>) -> Result<LoadedState, String>,
+) -> Result<Restored, Error> {
+    // A mistake in the flags must not cost a whole replay.
+    super::restore::membership(config, log_id(1, 1))?;
+    let disk: Arc<dyn Disk> = Arc::new(RealDisk);
+    if let Some(data_dir) = &config.data_dir {
+        data_dir::discard_interrupted_replay(&disk, data_dir, config.wal_dir.as_deref())?;
+    }
+    let source = Source { bump_revision, ..Source::default() };
+    fill_directory(disk, config, |dir| {
+        let root = dir.root().to_owned();
+        let cannot_write = |error: io::Error| Error::Config(format!("cannot write in {}: {error}", root.display()));
+        let dir = dir.unlock(&config.encryption)?;
+        let snapshots = Snapshots::for_replacement(&dir, config.compresses_encrypted()).map_err(cannot_write)?;
+        let replayed = replay(snapshots.dir()).map_err(Error::Config)?;
+        let initial = InitialState::new(config, header_of(&replayed, &source)?, &source, is_replica)?;
+        let keys = commit(replayed.store, &initial, &snapshots).map_err(cannot_write)?;
+        save_identity(&dir, config)?;
+        write_wal(&dir, config.member_id(), &initial.applied_state, initial.log_suffix())
+            .map_err(|reason| incomplete(&root, reason))?;
+        Ok((dir, initial.summary(root, keys)))
+    })
+}
+
+/// Passes the metadata through a snapshot without records, which drops exactly what a snapshot
+/// file would.
+fn header_of(state: &LoadedState, source: &Source) -> Result<SnapshotHeader, Error> {
+    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new());
+    let path = Path::new("/metadata.db");
+    let applied_state = state.applied_state.clone();
+    StateView { applied_state, meta: state.store.meta(), view: Store::new().view() }.write(&disk, path)?;
+    SnapshotHeader::read_at(&SnapshotReader::open_on(&*disk, path)?, source, state.store.revision())
+}
+
+/// Commits the records of `replayed` with the new metadata. Returns the number of keys.
+fn commit(replayed: Store, initial: &InitialState, snapshots: &Snapshots) -> io::Result<i64> {
+    let dir = snapshots.dir();
+    let keys = replayed.view().count(&[0], &[0]);
+    let mut files = flush(&replayed, &replayed.unflushed(), dir, 0)?;
+    // Only one key index is in memory at a time.
+    drop(replayed);
+    if let Some(main) = initial.bump_marker {
+        let mut writer = Writer::new(dir);
+        writer.push(Revision { main, sub: 0 }, false, &Record::default())?;
+        files.extend(writer.finish()?);
+    }
+    let state = Manifest::new(initial.applied_state.clone(), &initial.meta, files).load()?;
+    flush_and_collect(&state.store, dir)?;
+    snapshots.save(&state.store, state.applied_state)?;
+    Ok(keys)
+}

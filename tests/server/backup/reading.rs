@@ -1,0 +1,253 @@
+//! Restores under stress: outages of the store, no usable `TMPDIR`, and interrupted attempts.
+
+use std::io::{self, BufRead, BufReader, ErrorKind, Read};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use kelson::config::DiskReserve;
+use kelson::internal::backup::catalog::{Catalog, RestorePoint};
+use kelson::internal::backup::read::{self, RetryingStore};
+use kelson::internal::backup::restore::{RestoredState, restore_to};
+use kelson::internal::backup::store::{BackupStore, DirectoryStore, LocalFile, ObjectInfo};
+use kelson::internal::base::chunk_reader::ChunkReader;
+use kelson::internal::base::clock::Clock;
+use kelson::proto::etcdserverpb::kv_client::KvClient;
+use kelson::{Config, Server};
+use parking_lot::Mutex;
+use tempfile::TempDir;
+
+use super::network::{back_up, s3};
+use super::{NEVER_AGAIN, catalogue, kelson, kelson_knowing, kept, live, quick, shutdown, start};
+use crate::bucket_server::{BucketServer, Quirks};
+use crate::common::{PATIENCE, put, until};
+use crate::processes::KELSON;
+
+/// Returns a backup with one base and a segment for each of 13 steps, and its last revision.
+async fn backup() -> (TempDir, i64) {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = start(1, quick(dir.path(), NEVER_AGAIN)).await;
+    let server = cluster.member(0).server();
+    kept(server, 1).await;
+    for step in 0..13 {
+        live(&cluster.member(0).channel(), step).await;
+        kept(server, server.node().store().revision()).await;
+    }
+    let revision = server.node().store().revision();
+    shutdown(cluster).await;
+    (dir, revision)
+}
+
+/// A remote store that calls `fault` with the content of each response.
+struct FaultyStore<F> {
+    inner: DirectoryStore,
+    fault: F,
+}
+
+/// Every download breaks after this many bytes.
+const CONNECTION_BYTES: usize = 5000;
+
+impl<F: Fn(&str, &mut Vec<u8>) -> io::Result<()> + Send + Sync> BackupStore for FaultyStore<F> {
+    fn list(&self) -> io::Result<Vec<ObjectInfo>> {
+        self.inner.list()
+    }
+
+    fn exists(&self, name: &str) -> io::Result<bool> {
+        self.inner.exists(name)
+    }
+
+    fn get(&self, name: &str) -> io::Result<Vec<u8>> {
+        let mut content = self.inner.get(name)?;
+        (self.fault)(name, &mut content)?;
+        Ok(content)
+    }
+
+    fn reader<'a>(&'a self, name: &'a str) -> io::Result<Box<dyn Read + 'a>> {
+        self.reader_from(name, 0)
+    }
+
+    fn reader_from<'a>(&'a self, name: &'a str, offset: u64) -> io::Result<Box<dyn Read + 'a>> {
+        let rest = self.get(name)?.split_off(offset as usize);
+        let is_last = rest.len() <= CONNECTION_BYTES;
+        let end = ChunkReader::new(move || if is_last { Ok(None) } else { Err(ErrorKind::ConnectionReset.into()) });
+        Ok(Box::new(io::Cursor::new(rest).take(CONNECTION_BYTES as u64).chain(end)))
+    }
+
+    fn fetch(&self, _: &str) -> io::Result<LocalFile> {
+        unreachable!()
+    }
+
+    fn put(&self, _: &str, _: &[u8]) -> io::Result<()> {
+        unreachable!()
+    }
+
+    fn put_stream(&self, _: &str, _: u64, _: &mut dyn Read) -> io::Result<u64> {
+        unreachable!()
+    }
+
+    fn remove(&self, _: &str) -> io::Result<()> {
+        unreachable!()
+    }
+
+    fn sweep(&self, _: &str) -> io::Result<()> {
+        unreachable!()
+    }
+}
+
+fn faulty_store(
+    dir: &Path,
+    timeout: Duration,
+    fault: impl Fn(&str, &mut Vec<u8>) -> io::Result<()> + Send + Sync + 'static,
+) -> RetryingStore {
+    let inner = DirectoryStore::new(dir, DiskReserve::Off);
+    RetryingStore::new(Arc::new(FaultyStore { inner, fault }), timeout, Box::new(|_| ()))
+}
+
+fn restore_newest(store: &RetryingStore) -> Result<RestoredState, String> {
+    restore_to(store, &Catalog::read(store).unwrap(), RestorePoint::Newest)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_outlasts_errors_and_wrong_responses() {
+    let (dir, revision) = backup().await;
+    let requests = Mutex::new(Vec::new());
+    let store = faulty_store(dir.path(), PATIENCE, move |name, content| {
+        let mut requests = requests.lock();
+        requests.push(name.to_owned());
+        match requests.iter().filter(|requested| *requested == name).count() {
+            1 => return Err(ErrorKind::TimedOut.into()),
+            2 => return Err(ErrorKind::NotFound.into()),
+            3 => content.truncate(10),
+            4 => content[20] ^= 1,
+            _ => {}
+        }
+        Ok(())
+    });
+    let restored = restore_newest(&store).unwrap();
+    assert_eq!(restored.state.store().revision(), revision);
+    assert_eq!(restored.corruptions, Vec::<String>::new());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_lost_object_leads_to_advice_that_loses_data() {
+    let (dir, _) = backup().await;
+    let timeline = catalogue(dir.path()).timelines.remove(0);
+    let segment = &timeline.segments[5].name;
+    for failing in [segment, &timeline.bases[0].name] {
+        for kind in [ErrorKind::TimedOut, ErrorKind::PermissionDenied, ErrorKind::NotFound] {
+            let failing = failing.clone();
+            let store = faulty_store(dir.path(), Duration::from_millis(1), move |name, _| match name == failing {
+                true => Err(kind.into()),
+                false => Ok(()),
+            });
+            let error = restore_newest(&store).err().unwrap();
+            assert!(error.contains("may be intact") && !error.contains("--at"), "{kind}: {error}");
+        }
+    }
+    let store = faulty_store(dir.path(), PATIENCE, |_, _| Ok(()));
+    let catalog = Catalog::read(&store).unwrap();
+    std::fs::remove_file(dir.path().join(segment)).unwrap();
+    let error = restore_to(&store, &catalog, RestorePoint::Newest).err().unwrap();
+    assert!(error.contains("use --at"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn segments_are_requested_once_and_before_they_are_read() {
+    let (dir, _) = backup().await;
+    let requests = Arc::new(AtomicUsize::new(0));
+    let counter = requests.clone();
+    let store = faulty_store(dir.path(), PATIENCE, move |_, _| {
+        counter.fetch_add(1, Ordering::Relaxed);
+        Ok(())
+    });
+    let segments = Catalog::read(&store).unwrap().timelines.remove(0).segments;
+    read::prefetch(&store, &segments);
+    until("all requests", async || requests.load(Ordering::Relaxed) == segments.len()).await;
+    let direct = DirectoryStore::new(dir.path(), DiskReserve::Off);
+    for segment in segments.iter().step_by(2) {
+        assert_eq!(read::segment(&store, segment).unwrap(), read::segment(&direct, segment).unwrap());
+    }
+    assert_eq!(requests.load(Ordering::Relaxed), segments.len());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replayed_restore_equals_restore_of_the_exported_file() {
+    let (backups, _) = backup().await;
+    let from = backups.path().to_str().unwrap();
+    for flags in [&[][..], &["--bump-revision=1000", "--mark-compacted"]] {
+        let scratch = tempfile::tempdir().unwrap();
+        let path = |name: &str| scratch.path().join(name).display().to_string();
+        let file = path("exported.db");
+        let (code, text) = kelson(&["backup", "save", &file, "--from", from]);
+        assert_eq!(code, 0, "{text}");
+        let mut results = Vec::new();
+        for (name, source) in [("replayed", &["--from", from][..]), ("converted", &[file.as_str()])] {
+            let dir = path(name);
+            let (code, text) = kelson(&[&["restore", "--data-dir", dir.as_str()], source, flags].concat());
+            assert_eq!(code, 0, "{text}");
+            let summary = text.split_once(&dir).unwrap().1.lines().next().unwrap().to_owned();
+            let server = Server::start(Config { data_dir: Some(dir.into()), ..Config::for_test() }).await.unwrap();
+            let store = server.node().store();
+            let meta = store.meta();
+            results.push((summary, store.hash_kv(0).unwrap(), store.view().records(), meta.auth, store.leases()));
+            server.shutdown().await;
+        }
+        assert_eq!(results[0], results[1], "{flags:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_needs_no_tmpdir_and_can_be_repeated_after_a_kill() {
+    let bucket = BucketServer::start(1);
+    back_up("s3://b", &s3(&bucket.url, &[])).await;
+    let environment = s3(&bucket.url, &[("TMPDIR", "/dev/null")]);
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path().join("restored");
+    let args = ["restore", "--from", "s3://b", "--data-dir", dir.to_str().unwrap()];
+    let start_until_retry = || -> Child {
+        let mut command = Command::new(KELSON);
+        command.args(args).env_clear().envs(environment.clone()).stdout(Stdio::null()).stderr(Stdio::piped());
+        let mut child = command.spawn().unwrap();
+        let notice = BufReader::new(child.stderr.as_mut().unwrap()).lines().next().unwrap().unwrap();
+        assert!(notice.contains("retrying") && notice.contains("503"), "{notice}");
+        child
+    };
+    bucket.set_quirks(Quirks { fails_reads: true, ..Quirks::default() });
+    let mut first = start_until_retry();
+    let (code, text) = kelson_knowing(&environment, &args);
+    assert!(code == 1 && dir.join("member/restoring").exists(), "a running restore keeps its directory: {text}");
+    first.kill().unwrap();
+    first.wait().unwrap();
+
+    let second = start_until_retry();
+    bucket.set_quirks(Quirks::default());
+    let output = second.wait_with_output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let (code, text) = kelson_knowing(&environment, &args);
+    assert!(code == 1 && text.contains("is not empty"), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn time_of_a_revision_is_not_before_its_write() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = start(1, quick(dir.path(), NEVER_AGAIN)).await;
+    kept(cluster.member(0).server(), 1).await;
+    tokio::time::sleep(Duration::from_millis(5)).await;
+    let before = Clock::system().unix_millis();
+    KvClient::new(cluster.member(0).channel()).put(put("key", "value")).await.unwrap();
+    kept(cluster.member(0).server(), 2).await;
+    shutdown(cluster).await;
+    let store = DirectoryStore::new(dir.path(), DiskReserve::Off);
+    assert!(restore_to(&store, &catalogue(dir.path()), RestorePoint::Revision(2)).unwrap().unix_millis >= before);
+}
+
+#[test]
+fn confused_sources_get_the_right_advice() {
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path().to_str().unwrap();
+    let target = format!("--data-dir={dir}/new");
+    assert!(kelson(&["restore", dir, &target]).1.contains("use kelson restore --from"));
+    assert!(kelson(&["restore", "--from", KELSON, &target]).1.contains("name it without --from"));
+}
