@@ -6,10 +6,11 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr, SocketAddrV6, ToSocketAddrs};
+use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use super::{blocking, os};
@@ -42,6 +43,25 @@ pub async fn for_dialing(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     error.filter(|_| addresses.is_empty()).map_or(Ok(addresses), |error| Err(io::Error::other(error)))
 }
 
+/// Connects to the first address of `host` that accepts.
+///
+/// # Errors
+/// Fails if the name has never been resolved, or if no address accepts.
+pub async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
+    TcpStream::connect(for_dialing(host, port).await?.as_slice()).await
+}
+
+/// Resolves the names of an HTTP client with [`for_dialing`].
+#[cfg(feature = "full")]
+pub struct HttpResolver;
+
+#[cfg(feature = "full")]
+impl reqwest::dns::Resolve for HttpResolver {
+    fn resolve(&self, name: reqwest::dns::Name) -> reqwest::dns::Resolving {
+        Box::pin(async move { Ok(Box::new(for_dialing(name.as_str(), 0).await?.into_iter()) as reqwest::dns::Addrs) })
+    }
+}
+
 /// Returns the result of the last finished lookup of `host`.
 ///
 /// # Errors
@@ -56,7 +76,7 @@ pub async fn latest(host: &str) -> io::Result<Vec<IpAddr>> {
 /// # Errors
 /// Returns the resolver's error.
 pub fn resolve_blocking(host: &str) -> io::Result<Vec<SocketAddr>> {
-    parse_literal(host).unwrap_or_else(|| Ok((host, 0).to_socket_addrs()?.collect()))
+    parse_literal(host).unwrap_or_else(|| os::search_list::resolve(host))
 }
 
 /// Parses an IP address with an optional IPv6 zone. The C library accepts the name of an interface

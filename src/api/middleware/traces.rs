@@ -16,6 +16,7 @@ use tonic::Code;
 use tonic::transport::Endpoint;
 
 use crate::base::clock::Clock;
+use crate::base::host_lookup;
 use crate::config::{DistributedTracing, ETCD_VERSION};
 use crate::proto::traces as pb;
 
@@ -144,7 +145,13 @@ impl Exporter {
         );
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .expect("the address was validated with the configuration");
-        let channel = endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(EXPORT_TIMEOUT).connect_lazy();
+        let connector = tower::service_fn(|uri: http::Uri| async move {
+            let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+            let stream = host_lookup::connect(host, uri.port_u16().unwrap_or(80)).await?;
+            stream.set_nodelay(true).map(|()| hyper_util::rt::TokioIo::new(stream))
+        });
+        let channel =
+            endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(EXPORT_TIMEOUT).connect_with_connector_lazy(connector);
         let mut collector = TraceServiceClient::new(channel);
         let mut attributes = vec![string_attribute("service.name", service_name)];
         if !instance_id.is_empty() {

@@ -66,6 +66,7 @@ impl Connector {
             os::net::http_client_builder(STALL_TIMEOUT)
                 .tls_backend_preconfigured(tls.clone())
                 .user_agent(concat!("kelson/", env!("CARGO_PKG_VERSION")))
+                .dns_resolver(crate::base::host_lookup::HttpResolver)
                 .http1_only()
                 .redirect(reqwest::redirect::Policy::none())
                 .connect_timeout(CONNECT_TIMEOUT)

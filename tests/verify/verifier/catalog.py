@@ -347,6 +347,13 @@ SUITES = (
         from_source=True,
     ),
     Suite(
+        "search-list", "deployment",
+        "A static binary resolves the same host names through the DNS search list as etcd's `etcdctl`.",
+        formats.CHECKS, (tools.ROOT, tools.NETWORK, tools.NAMESPACES, tools.ETCD, tools.STATIC_BUILD),
+        full='tests/search_list.py "$TARGET_DIR/$(uname -m)-unknown-linux-musl/debug/kelson" "$PEERS/etcdctl"',
+        from_source=True,
+    ),
+    Suite(
         "release-packages", "deployment",
         "The [release binaries and packages](../../packages/release/README.md) install and run.",
         formats.CHECKS, (tools.ROOT, tools.NETWORK, tools.NAMESPACES, tools.QEMU, tools.GROFF, tools.RELEASE_PACKAGES),

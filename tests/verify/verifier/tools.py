@@ -107,6 +107,13 @@ MUTANTS = Tool(
     install='cargo build --features mutants --target-dir "$TARGET_DIR/mutants"',
     needs=(CARGO, CC),
 )
+MUSL = debian("musl's C compiler", "musl-tools", "hash musl-gcc")
+STATIC_BUILD = Tool(
+    "a static debug build",
+    install='target=$(uname -m)-unknown-linux-musl; rustup target add "$target"; '
+    'TARGET_CC=musl-gcc cargo build --locked --bin kelson --target "$target" --target-dir "$TARGET_DIR"',
+    needs=(RUSTUP, CC, MUSL),
+)
 # build.sh expects Cargo's output in the checkout's own target directory.
 RELEASE_PACKAGES = Tool(
     "the release packages",

@@ -11,6 +11,7 @@ use kelson::config::Log;
 use kelson::config::endpoint::Target;
 use kelson::config::go_parse::parse_duration;
 use kelson::internal::base::dns::{self, Srv};
+use kelson::internal::base::host_lookup;
 use kelson::internal::base::task;
 use kelson::internal::logging::field_list;
 use kelson::internal::net::socket::skip_aborted;
@@ -97,7 +98,7 @@ impl Endpoints {
 
     async fn dial(&self, index: usize) -> io::Result<TcpStream> {
         let Srv { target, port, .. } = &self.all[index];
-        TcpStream::connect((target.as_str(), *port)).await
+        host_lookup::connect(target, *port).await
     }
 }
 
