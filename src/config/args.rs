@@ -93,7 +93,11 @@ impl Config {
         let mut builder = ConfigBuilder::default();
         let mut config_file = None;
         let mut deferred = BTreeMap::new();
+        let mut valued = Vec::new();
         for arg in split_args(args)? {
+            if arg.value.as_ref().is_some_and(|value| !value.is_empty()) {
+                valued.push(arg.name.clone());
+            }
             match (arg.name.as_str(), arg.value) {
                 ("help" | "h", _) => return Ok(Parsed::Help),
                 ("version", value) => {
@@ -127,6 +131,7 @@ impl Config {
                 set_from_args(&mut builder, &name, value)?;
             }
             set_from_env(&mut builder, &env)?;
+            protections::check_empty_flags(&mut builder, &valued);
         }
         legacy::apply(&mut builder).map_err(Error::Invalid)?;
         variables::check(&mut builder, raw_env, config_file.is_some());

@@ -3,6 +3,9 @@
 
 use std::path::PathBuf;
 
+use prost::Message;
+use prost_types::FileDescriptorSet;
+
 /// The destination, filter and rotation settings of the audit log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuditLog {
@@ -89,6 +92,19 @@ impl AuditFilter {
         Ok(filter)
     }
 
+    /// Returns a term that no request can match, such as a misspelt method.
+    pub(super) fn impossible_term(&self) -> Option<String> {
+        if self.users.iter().any(String::is_empty) {
+            return Some("user=".into());
+        }
+        let paths = if self.methods.is_empty() { Vec::new() } else { method_paths() };
+        let is_unknown = |name: &&String| {
+            let filter = Self { methods: vec![(*name).clone()], ..Self::default() };
+            !paths.iter().any(|path| filter.admits_method(path))
+        };
+        self.methods.iter().find(is_unknown).map(|name| format!("method={name}"))
+    }
+
     /// Returns true if the filter matches a gRPC path such as `/etcdserverpb.KV/Put`.
     pub fn admits_method(&self, path: &str) -> bool {
         let (service, method) = path.rsplit_once('/').unwrap_or((path, ""));
@@ -114,6 +130,17 @@ impl AuditFilter {
         };
         self.prefixes.is_empty() || self.prefixes.iter().any(overlaps)
     }
+}
+
+/// Returns every gRPC method as `Service/Method`.
+fn method_paths() -> Vec<String> {
+    let files = FileDescriptorSet::decode(crate::proto::DESCRIPTORS).expect("the descriptors are generated").file;
+    let mut paths =
+        ["Health/Check", "Health/Watch", "ServerReflection/ServerReflectionInfo"].map(String::from).to_vec();
+    for service in files.iter().flat_map(|file| &file.service) {
+        paths.extend(service.method.iter().map(|method| format!("{}/{}", service.name(), method.name())));
+    }
+    paths
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use std::time::Duration;
 use super::gates::Gate;
 use super::go_parse::{parse_bytes, parse_duration, parse_int, parse_uint, parse_uint_up_to};
 use super::list::{parse_urls, split_list};
+use super::mistakes::values;
 use super::tls::{self, TlsVersion};
 use super::{
     AuditFilter, AuthToken, AutoCompaction, ClusterState, CompactionPauses, Config, DiskReserve, JwtOptions, LogFormat,
@@ -151,6 +152,12 @@ impl ConfigBuilder {
         if self.warnings.len() < WARNINGS_MAX && !self.warnings.contains(&warning) {
             self.warnings.push(warning);
         }
+    }
+
+    /// Queues a warning about a setting with which a member starts, but `check-config` fails.
+    pub fn warn_unsafe(&mut self, warning: String) {
+        self.config.feature_gates.unsafe_settings.push(warning.clone());
+        self.warn(warning);
     }
 
     /// Records a validation error, which makes [`Self::build`] fail.
@@ -326,23 +333,42 @@ impl ConfigBuilder {
     /// Sets `--disk-reserve-bytes`. 0 selects the default, and a negative value disables the
     /// reserve.
     pub fn set_disk_reserve(&mut self, text: &str) -> Result<(), String> {
-        self.config.disk_reserve = match parse_int(text)? {
+        self.config.disk_reserve = match parse_bytes(text.strip_prefix(['-', '+']).unwrap_or(text))? {
             0 => DiskReserve::Usual,
-            bytes => u64::try_from(bytes).map_or(DiskReserve::Off, DiskReserve::Bytes),
+            _ if text.starts_with('-') => DiskReserve::Off,
+            bytes => DiskReserve::Bytes(bytes.min(i64::MAX.cast_unsigned())),
         };
         Ok(())
     }
 
     /// Sets `--memory-limit`.
     pub fn set_memory_limit(&mut self, text: &str) -> Result<(), String> {
-        self.config.memory_limit_bytes =
-            parse_bytes(text).map_err(|_| "expected bytes, or a number such as 500MiB or 2GiB")?;
+        self.config.memory_limit_bytes = parse_bytes(text)?;
         Ok(())
     }
 
     /// Sets `--hot-bytes`.
     pub fn set_hot_bytes(&mut self, text: &str) -> Result<(), String> {
-        self.config.hot_bytes = parse_bytes(text).map_err(|_| "expected bytes, or a number such as 64KiB or 2GiB")?;
+        self.config.hot_bytes = parse_bytes(text)?;
+        Ok(())
+    }
+
+    /// Sets `--snapshot-log-bytes`.
+    pub fn set_snapshot_log_bytes(&mut self, text: &str) -> Result<(), String> {
+        self.config.snapshot_log_bytes = parse_bytes(text)?;
+        Ok(())
+    }
+
+    /// Sets `--unread-answer-bytes`.
+    pub fn set_response_budget(&mut self, text: &str) -> Result<(), String> {
+        self.config.unread_answer_bytes = parse_bytes(text)?.try_into().unwrap_or(usize::MAX);
+        Ok(())
+    }
+
+    /// Sets `--audit-log-maxsize`, in which a bare number counts megabytes.
+    pub fn set_audit_size(&mut self, text: &str) -> Result<(), String> {
+        self.config.audit_log.size_megabytes =
+            parse_uint(text).or_else(|_| parse_bytes(text).map(|bytes| bytes.div_ceil(1 << 20)))?;
         Ok(())
     }
 
@@ -479,6 +505,7 @@ impl ConfigBuilder {
             return Err(self.errors.join("\n"));
         }
         self.derive_defaults();
+        values::correct(&mut self);
         self.config.autopilot_mut().is_replace_dead_after_given = self.is_given("replace-dead-after");
         self.check_urls()?;
         self.check_tls()?;

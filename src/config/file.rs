@@ -93,12 +93,13 @@ pub fn read(path: &Path) -> Result<ConfigBuilder, String> {
 
 fn parse(text: &str) -> Result<ConfigBuilder, String> {
     let mut builder = ConfigBuilder::for_file();
-    let Some(root) = yaml::parse(text)? else {
+    let document = yaml::parse(text)?;
+    let Some(root) = &document.root else {
         builder.warn("the configuration file is empty, so every setting has its default".into());
         return Ok(builder);
     };
     let mut entries = Entries::default();
-    entries.collect(&mut builder, "", &root)?;
+    entries.collect(&mut builder, "", root)?;
     for entry in entries.standard.values() {
         entry.apply(&mut builder)?;
     }
@@ -118,7 +119,30 @@ fn parse(text: &str) -> Result<ConfigBuilder, String> {
     for (key, node) in entries.unknown.into_iter().take(UNKNOWN_KEYS_MAX) {
         check_ignored_key(&mut builder, key, node);
     }
+    check_lost_keys(&mut builder, &document);
     Ok(builder)
+}
+
+/// Reports kelson's own keys that have a value somewhere in the file, and yet set nothing.
+fn check_lost_keys(builder: &mut ConfigBuilder, document: &yaml::Document<'_>) {
+    const FIX: &str = "set it once, at the top level of the first YAML document";
+    if let Some(line) = document.ignored_line {
+        builder.warn(format!("ignoring the configuration file from line {line}: only its first YAML document is read"));
+    }
+    let mut lines = BTreeMap::new();
+    for [key, _] in document.pairs.iter().filter(|[_, value]| item_text(value).is_some_and(protections::is_enabling)) {
+        let flag = item_text(key).and_then(|name| flags::find(&fold_case(&excerpt(name))));
+        if let Some(flag) = flag.filter(|flag| flag.is_extension && !builder.is_given(flag.name)) {
+            lines.insert(flag.name, key.line);
+        }
+    }
+    for (name, line) in lines {
+        let mistake = format!("line {line}: the key {name} is misplaced or repeated as empty");
+        match protections::switched_by(name) {
+            Some(protection) => protection.require(builder, &mistake, FIX),
+            None => builder.warn_unsafe(format!("{mistake}, so it has no effect: {FIX}")),
+        }
+    }
 }
 
 /// Rejects a key that sets nothing if it has a stray character, or if it or a key below it was

@@ -771,7 +771,7 @@ const EXTENSIONS: &[Flag] = &[
     Flag::extension(
         "snapshot-log-bytes",
         "0",
-        Kind::U64(|b| &mut b.config.snapshot_log_bytes),
+        Kind::Custom(ConfigBuilder::set_snapshot_log_bytes),
         "Bytes of Raft log between snapshots, and retained after a snapshot. With 0, the WAL is purged after each \
          flush (about 16 MiB), and retained for lagging followers up to the size of the data files, but at least \
          64 MiB.",
@@ -827,8 +827,8 @@ const EXTENSIONS: &[Flag] = &[
     Flag::extension(
         "audit-log-maxsize",
         "100",
-        Kind::U64(|b| &mut b.config.audit_log.size_megabytes),
-        "Size at which the audit log is rotated, in megabytes.",
+        Kind::Custom(ConfigBuilder::set_audit_size),
+        "Size at which the audit log is rotated, in megabytes or with a unit.",
     ),
     Flag::extension(
         "audit-log-maxbackup",
@@ -862,7 +862,7 @@ const EXTENSIONS: &[Flag] = &[
     Flag::extension(
         "unread-answer-bytes",
         "0",
-        Kind::Usize(|b| &mut b.config.unread_answer_bytes),
+        Kind::Custom(ConfigBuilder::set_response_budget),
         "Total bytes of responses that clients may leave unread before responses use small frames. The same limit \
          applies to partly received requests. 0 means a sixteenth of the memory limit, and at most 256 MiB for \
          responses.",

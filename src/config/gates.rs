@@ -93,6 +93,8 @@ pub struct FeatureGates {
     pub(super) autopilot: Autopilot,
     /// `--encryption-compress`, stored here for the same reason.
     pub(super) compresses_encrypted: bool,
+    /// The warnings that make `check-config` fail, stored here for the same reason.
+    pub(super) unsafe_settings: Vec<String>,
 }
 
 impl Default for FeatureGates {
@@ -101,6 +103,7 @@ impl Default for FeatureGates {
             gates: GATES.iter().map(|gate| (gate.name, gate.default)).collect(),
             autopilot: Autopilot::default(),
             compresses_encrypted: false,
+            unsafe_settings: Vec::new(),
         }
     }
 }

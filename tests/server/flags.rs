@@ -448,7 +448,7 @@ fn exit_codes_match_etcd() {
     assert_eq!(kelson(&["nosuchcommand"]).status.code(), Some(2));
     let etcdctls = String::from_utf8(kelson(&["put", "a", "b"]).stderr).unwrap();
     assert!(etcdctls.starts_with("error: put is an etcdctl command; use kelson ctl put"), "{etcdctls}");
-    let size = String::from_utf8(kelson(&["--memory-limit=2GB"]).stderr).unwrap();
+    let size = String::from_utf8(kelson(&["--memory-limit=2gigs"]).stderr).unwrap();
     assert!(size.contains("such as 500MiB or 2GiB"), "{size}");
 }
 

@@ -3,4 +3,5 @@
 
 pub mod characters;
 pub mod protections;
+pub(super) mod values;
 pub mod variables;

@@ -4,7 +4,7 @@
 use strsim::osa_distance;
 
 use crate::config::builder::ConfigBuilder;
-use crate::config::{AuditLog, Backup};
+use crate::config::{AuditLog, Backup, flags};
 
 /// A feature that is off by default.
 pub(in crate::config) struct Protection {
@@ -39,6 +39,12 @@ const SYNONYMS: [(&str, &str); 5] = [
     ("autopilot", "selfheal"),
 ];
 
+/// Words and endings after which a name still locates or enables its feature, as in `AUDIT_LOG_PATH`.
+/// Any other word, as in `AUDIT_LOG_MAXSIZE`, would not have turned the feature on.
+const SWITCH_WORDS: &str = "addr address bucket dest destination dir directory ectory enable enabled endpoint file \
+                            folder from gcs ing location log logging member mode name node on output path peers plugin \
+                            s s3 socket storage store target to uri url";
+
 /// A name may differ from a switch by one edit for this many letters.
 const LETTERS_PER_TYPO: usize = 4;
 
@@ -58,21 +64,46 @@ pub(in crate::config) fn intended(name: &str, is_shared: bool) -> Option<(&'stat
     let name = letters(name);
     let prefixes = ["etcd", "kelson", "experimental", "enable"];
     let name = prefixes.iter().fold(name.as_str(), |name, prefix| name.strip_prefix(prefix).unwrap_or(name));
-    let name = SYNONYMS.iter().find(|(start, _)| name.starts_with(start)).map_or(name, |(_, switch)| switch);
+    if flags::all().any(|flag| letters(flag.name) == name && switched_by(flag.name).is_none()) {
+        return None;
+    }
+    let name = SYNONYMS.iter().find(|(start, _)| is_variant(name, start)).map_or(name, |(_, switch)| switch);
     let name = if name == "encryption" { "encryptionkeyfile" } else { name };
     PROTECTIONS.iter().find_map(|protection| {
         let distances = protection.switches.iter().map(|switch| (osa_distance(name, &letters(switch)), *switch));
         let (edits, switch) = distances.min()?;
         let expected = letters(switch);
         let edits_max = expected.len() / LETTERS_PER_TYPO - usize::from(is_shared);
-        let is_match =
-            edits <= edits_max || name.starts_with(if is_shared { expected.as_str() } else { protection.stem });
+        // Plaintext on a disk cannot be taken back, so every guess at encryption counts.
+        let is_guess =
+            is_variant(name, protection.stem) || protection.is_encryption() && name.starts_with(protection.stem);
+        let is_match = edits <= edits_max
+            || protection.switches.iter().any(|switch| is_variant(name, &letters(switch)))
+            || is_guess && !is_shared;
         let completed = protection.switches.iter().copied().find(|switch| letters(switch).starts_with(name));
         is_match.then_some((protection, completed.unwrap_or(switch)))
     })
 }
 
+/// Returns true if `name` is `start`, followed only by [`SWITCH_WORDS`].
+fn is_variant(name: &str, start: &str) -> bool {
+    let Some(mut rest) = name.strip_prefix(start) else { return false };
+    while let Some(word) = SWITCH_WORDS.split(' ').filter(|word| rest.starts_with(word)).max_by_key(|word| word.len()) {
+        rest = &rest[word.len()..];
+    }
+    rest.is_empty()
+}
+
+/// Returns the protection that the flag `name` turns on.
+pub(in crate::config) fn switched_by(name: &str) -> Option<&'static Protection> {
+    PROTECTIONS.iter().find(|protection| protection.switches.contains(&name))
+}
+
 impl Protection {
+    fn is_encryption(&self) -> bool {
+        self.stem == ENCRYPTION.stem
+    }
+
     fn is_set(&self, builder: &ConfigBuilder) -> bool {
         self.switches.iter().any(|switch| builder.settings().get(switch).is_some_and(|value| !value.is_empty()))
     }
@@ -89,9 +120,26 @@ impl Protection {
 /// Checks the command line, in `ignored`, which a configuration file has replaced.
 pub(in crate::config) fn check_ignored_flags(builder: &mut ConfigBuilder, ignored: &ConfigBuilder) {
     for (name, _) in ignored.settings().iter().filter(|(_, value)| is_enabling(value)) {
-        if let Some(protection) = PROTECTIONS.iter().find(|protection| protection.switches.contains(name)) {
+        if let Some(protection) = switched_by(name) {
             let mistake = format!("--{name} is ignored with a configuration file");
             protection.require(builder, &mistake, &format!("set {name} in the file"));
+        }
+    }
+}
+
+/// Checks the switches that are empty on the command line, as an unset shell variable leaves them.
+/// `valued` names the flags that had a value in any of their repeats.
+pub(in crate::config) fn check_empty_flags(builder: &mut ConfigBuilder, valued: &[String]) {
+    for protection in &PROTECTIONS {
+        for name in protection.switches {
+            if !builder.is_given(name) || protection.is_set(builder) {
+                continue;
+            }
+            if protection.is_encryption() && valued.iter().any(|flag| flag == name) {
+                protection.require(builder, &format!("--{name} is repeated as empty"), "give it once");
+            } else {
+                builder.warn(format!("--{name} is empty, which leaves {} off", protection.title));
+            }
         }
     }
 }

@@ -58,12 +58,23 @@ pub enum Scalar {
     Merge,
 }
 
-/// Parses the first document; `None` if there is none. An error quotes the offending line.
-pub fn parse(source: &str) -> Result<Option<Rc<Node<'_>>>, String> {
-    let root = events::first_document(source, DEPTH_MAX).and_then(|events| {
-        Composer { source, events: events.into_iter(), anchors: HashMap::new(), aliased_nodes: 0, end: 0 }.node()
+/// The first document of a file, and what etcd's decoder drops.
+pub struct Document<'a> {
+    /// `None` if the file has no document.
+    pub root: Option<Rc<Node<'a>>>,
+    /// Every key with its value, including overridden ones and those of later documents.
+    pub pairs: Vec<[Rc<Node<'a>>; 2]>,
+    /// The line of the first key in a later document.
+    pub ignored_line: Option<usize>,
+}
+
+/// Parses a file. An error quotes the offending line.
+pub fn parse(source: &str) -> Result<Document<'_>, String> {
+    let document = events::documents(source, DEPTH_MAX).and_then(|events| {
+        let events = events.into_iter();
+        Composer { source, events, anchors: HashMap::new(), pairs: Vec::new(), aliased_nodes: 0, end: 0 }.document()
     });
-    root.map_err(|Error { line, problem }| {
+    document.map_err(|Error { line, problem }| {
         // The parser often notices an invisible character only on a later line.
         let invisible = source.lines().take(line).zip(1..).find_map(|(text, number)| {
             let (_, name) = INVISIBLE.iter().find(|(character, _)| text.contains(*character))?;
@@ -86,12 +97,22 @@ struct Composer<'a> {
     source: &'a str,
     events: std::vec::IntoIter<Event>,
     anchors: HashMap<String, Rc<Node<'a>>>,
+    pairs: Vec<[Rc<Node<'a>>; 2]>,
     aliased_nodes: usize,
     /// End of the last event in `source`.
     end: usize,
 }
 
 impl<'a> Composer<'a> {
+    fn document(mut self) -> Result<Document<'a>, Error> {
+        let root = self.node()?;
+        let first_pairs = self.pairs.len();
+        // An error in a later document must not prevent a start.
+        while let Ok(Some(_)) = self.node() {}
+        let ignored_line = self.pairs[first_pairs..].iter().map(|[key, _]| key.line).min();
+        Ok(Document { root, pairs: self.pairs, ignored_line })
+    }
+
     /// The next node, or `None` at the end of a collection.
     fn node(&mut self) -> Result<Option<Rc<Node<'a>>>, Error> {
         let Some(Event { kind, anchor, line, span }) = self.events.next() else { return Ok(None) };
@@ -109,7 +130,10 @@ impl<'a> Composer<'a> {
                     children.push(child);
                 }
                 match kind {
-                    Kind::MappingStart => Value::Mapping(mapping(&children)?),
+                    Kind::MappingStart => {
+                        self.pairs.extend_from_slice(children.as_chunks().0);
+                        Value::Mapping(mapping(&children)?)
+                    }
                     _ => Value::Sequence(children),
                 }
             }

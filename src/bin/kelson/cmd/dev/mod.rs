@@ -118,6 +118,9 @@ pub fn run(mut args: Vec<OsString>) -> ExitCode {
     if let Err(error) = init_log(&config.log) {
         return native::failure(&error.to_string());
     }
+    for warning in config.unsafe_settings() {
+        tracing::warn!("{warning}");
+    }
     block_on(async {
         let (signal, parent_exit) = (signals::shutdown_requested(), parent_watch::exited());
         let shutdown_signal = async {
