@@ -118,6 +118,14 @@ groups:
           summary: "{{ $labels.job }}: the last base backup is more than 12 hours old"
           description: A restore has more to replay. Check the leader's log and the backup store.
 
+      - alert: KelsonKeyFileUnavailable
+        expr: kelson_encryption_key_file_available == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot read its keys from its key file"
+          description: The member keeps serving, but cannot start again. Restore the file, or write a new key to it, before you restart it.
+
       - alert: KelsonKMSUnavailable
         expr: kelson_encryption_kms_available == 0
         for: 5m

@@ -123,6 +123,19 @@ tests:
         exp_samples:
           - {labels: '{alertname="KelsonKMSUnavailable", job="etcd"}', value: 1}
 
+  - name: only a lasting loss of the key file alerts
+    interval: 1m
+    input_series:
+      - {series: 'kelson_encryption_key_file_available{job="etcd", instance="a"}', values: "1 0 0 1 0x10"}
+    promql_expr_test:
+      - eval_time: 7m
+        expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        exp_samples: []
+      - eval_time: 10m
+        expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - {labels: '{alertname="KelsonKeyFileUnavailable", job="etcd"}', value: 1}
+
   - name: a degraded cluster alerts, unlike a single member or a cluster without self-healing
     interval: 1m
     input_series:

@@ -120,8 +120,13 @@ impl KeyRotation {
         if self.poll_task.is_none() && now >= self.next_poll {
             self.next_poll = now + KEY_POLL_INTERVAL;
             let cipher = cipher.clone();
-            self.poll_task =
-                Some(crate::base::blocking::spawn(move || cipher.refresh().and_then(|_| cipher.check_providers())));
+            let gauge = self.storage.state.metrics.disk.key_file_available.clone();
+            self.poll_task = Some(crate::base::blocking::spawn(move || {
+                if let Some(is_usable) = cipher.is_key_file_usable() {
+                    gauge.with_label_values::<&str>(&[]).set(is_usable.into());
+                }
+                cipher.refresh().and_then(|_| cipher.check_providers())
+            }));
         }
     }
 

@@ -178,6 +178,7 @@ pub struct Disk {
     pub checkpoint_failures: IntGauge,
     pub hung: IntGauge,
     pub encryption_info: IntGaugeVec,
+    pub key_file_available: IntGaugeVec,
     pub kms_available: IntGaugeVec,
     pub leftover_files: IntGauge,
     pub outdated_bytes: IntGauge,
@@ -579,6 +580,11 @@ impl Disk {
                 "kelson_encryption_info",
                 "1 for the key that encrypts new data. The provider is file, kms, or none without encryption.",
                 &["provider", "key_id"],
+            ),
+            key_file_available: registrar.gauge_vec(
+                "kelson_encryption_key_file_available",
+                "1 if the key file is readable and has this member's keys, as a restart requires. Absent without one.",
+                &[],
             ),
             kms_available: registrar.gauge_vec(
                 "kelson_encryption_kms_available",

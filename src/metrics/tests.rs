@@ -224,6 +224,7 @@ fn metrics_reference_is_up_to_date() {
     metrics.disk.encryption_info.with_label_values(&["x"; 2]).set(1);
     metrics.certificate_expiry.with_label_values(&["x"; 3]).set(1);
     metrics.backup.set_healthy(true);
+    metrics.disk.key_file_available.with_label_values::<&str>(&[]).set(1);
     metrics.disk.kms_available.with_label_values::<&str>(&[]).set(1);
     metrics.peers.peer(1, 2);
     metrics.prefixes.set([("/a", [1; 4])]);

@@ -158,6 +158,23 @@ impl Cipher {
         self.current().map_or(Ok(()), |key| KeyProviders::load(&self.0.encryption)?.unwrap(key.wrapped()).map(drop))
     }
 
+    /// Runs the checks of [`Cipher::open`] that call no KMS.
+    ///
+    /// # Errors
+    /// See [`Cipher::open`].
+    pub fn check_offline(encryption: &Encryption, list: Option<&[u8]>) -> Result<(), Error> {
+        let providers = KeyProviders::load(encryption)?;
+        let wrapped = list.map_or(Some(Vec::new()), decode).ok_or(Error::Damaged)?;
+        wrapped.iter().try_for_each(|key| providers.check_offline(key))
+    }
+
+    /// Returns true if a restart would find its keys in the key file, or `None` without one. Blocks.
+    pub fn is_key_file_usable(&self) -> Option<bool> {
+        self.0.encryption.key_file.as_ref()?;
+        let Ok(providers) = KeyProviders::load(&self.0.encryption) else { return Some(false) };
+        Some(self.0.keys.read().all.iter().all(|key| providers.check_offline(key.wrapped()).is_ok()))
+    }
+
     /// Returns true if any data key other than `current` is retained.
     pub fn has_other_keys(&self, current: u64) -> bool {
         self.0.keys.read().all.iter().any(|key| key.id() != current)
