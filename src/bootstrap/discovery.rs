@@ -156,6 +156,31 @@ fn parse_registrations<'a>(values: impl Iterator<Item = &'a str>) -> Result<Memb
     Ok(members)
 }
 
+/// Checks the endpoints and TLS files of the discovery service, without connecting to it.
+///
+/// # Errors
+/// [`Error::Discovery`] if one of them is invalid.
+pub fn check_settings(config: &Config) -> Result<(), Error> {
+    service_endpoints(config).map(drop).map_err(Error::Discovery)
+}
+
+/// An endpoint of the discovery service, with a dialer if it uses TLS.
+struct ServiceEndpoint {
+    url: Url,
+    dialer: Option<Arc<Dialer>>,
+}
+
+fn service_endpoints(config: &Config) -> Result<Vec<ServiceEndpoint>, String> {
+    let mut endpoints = Vec::new();
+    for text in &config.discovery.endpoints {
+        let target = Target::parse(text).map_err(|error| format!("--discovery-endpoints: {error}"))?;
+        let is_tls = target.tls.unwrap_or_else(|| config.discovery.implies_tls());
+        let dialer = is_tls.then(|| Dialer::for_cluster(config, "--discovery-").map(Arc::new)).transpose();
+        endpoints.push(ServiceEndpoint { url: target.url, dialer: dialer.map_err(|error| error.to_string())? });
+    }
+    Ok(endpoints)
+}
+
 /// A client of the discovery service.
 struct DiscoveryClient {
     channels: Vec<Channel>,
@@ -166,15 +191,7 @@ struct DiscoveryClient {
 impl DiscoveryClient {
     fn new(config: &Config) -> Result<Self, String> {
         let discovery = &config.discovery;
-        let targets: Result<Vec<_>, _> = discovery.endpoints.iter().map(|endpoint| Target::parse(endpoint)).collect();
-        let targets = targets.map_err(|error| format!("--discovery-endpoints: {error}"))?;
-        let is_tls = |target: &Target| target.tls.unwrap_or_else(|| discovery.implies_tls());
-        let dialer = match targets.iter().any(is_tls) {
-            true => Some(Arc::new(Dialer::for_cluster(config, "--discovery-").map_err(|error| error.to_string())?)),
-            false => None,
-        };
-        let channel = |target: &Target| {
-            let (url, dialer) = (target.url.clone(), dialer.clone().filter(|_| is_tls(target)));
+        let channel = |ServiceEndpoint { url, dialer }| {
             let connector = tower::service_fn(move |_: http::Uri| {
                 let (url, dialer) = (url.clone(), dialer.clone());
                 async move { dial(&url, dialer.as_deref()).await.map(TokioIo::new) }
@@ -190,7 +207,7 @@ impl DiscoveryClient {
             _ => (discovery.user.as_str(), discovery.password.as_str()),
         };
         Ok(Self {
-            channels: targets.iter().map(channel).collect(),
+            channels: service_endpoints(config)?.into_iter().map(channel).collect(),
             user: (!user.is_empty()).then(|| (user.to_owned(), password.to_owned())),
             request_timeout: discovery.request_timeout,
         })

@@ -24,6 +24,7 @@ use crate::storage::fs::RealDisk;
 /// Number of times a joining member queries all its peers before it gives up.
 const JOIN_ATTEMPTS: u32 = 15;
 const JOIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const NO_PEERS: &str = "--initial-cluster names no other member";
 
 /// A member's identity and the membership that it bootstraps with.
 pub struct ResolvedIdentity {
@@ -178,7 +179,7 @@ async fn join_existing(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity
         JoinStatus::NotListed => join_status(response, &initial_urls),
         status => status,
     };
-    let mut reason = "--initial-cluster names no other member".to_owned();
+    let mut reason = NO_PEERS.to_owned();
     let deadline = first_response_timeout(&**dial) + Duration::from_millis(config.election_timeout_ms);
     let attempts = if other_peer_urls(config).next().is_some() { JOIN_ATTEMPTS } else { 0 };
     let mut has_kelson_peer = false;
@@ -226,12 +227,26 @@ async fn join_existing(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity
             etcd_peers::ADVICE
         )));
     }
-    Err(Error::Recovery(format!(
+    Err(cannot_join(&reason))
+}
+
+/// Checks that a member without data has a peer to ask, if it must join a cluster.
+///
+/// # Errors
+/// [`Error::Recovery`] if it has none.
+pub fn check_can_join(config: &Config) -> Result<(), Error> {
+    let is_applicant = config.autopilot().self_heal || config.autopilot().spare;
+    let must_join = config.initial_cluster_state == ClusterState::Existing && !is_applicant;
+    if must_join && other_peer_urls(config).next().is_none() { Err(cannot_join(NO_PEERS)) } else { Ok(()) }
+}
+
+fn cannot_join(reason: &str) -> Error {
+    Error::Recovery(format!(
         "the member has no data, and --initial-cluster-state=existing cannot join: {reason}. Check --data-dir. To \
          join a cluster, first add this member (etcdctl member add) with its --initial-advertise-peer-urls, and \
          list it and the running members in --initial-cluster. To restore a backup, run `kelson snapshot restore`. \
          To create an empty cluster, use --initial-cluster-state=new"
-    )))
+    ))
 }
 
 /// The status of a joining member in a peer's member list.

@@ -154,6 +154,17 @@ pub fn warn_if_peer_urls_ignored(config: &Config, identity: &Identity, members: 
     }
 }
 
+/// Warns if the flags list peers that a single member does not have. Each of them may be serving a
+/// cluster of its own.
+pub fn warn_if_only_member(config: &Config, members: &[pb::Member]) {
+    if members.len() == 1 && config.initial_cluster.len() > 1 {
+        tracing::warn!(
+            "this is the only member of its cluster, although --initial-cluster lists others. If they were restored \
+             without --initial-cluster, each is a separate cluster: stop them all and restore them with that flag"
+        );
+    }
+}
+
 /// The protocols that a client listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TrafficKind {

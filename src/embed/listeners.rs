@@ -220,9 +220,19 @@ pub(super) fn check_available(config: &Config) -> Result<(), Error> {
     if config.initial_cluster.len() > 1 && config.listen_peer_urls.is_empty() && config.listen_client_urls.is_empty() {
         return Err(Error::Initial("initial_cluster names other members, but listen_peer_urls is empty".into()));
     }
-    let others = config.listen_peer_urls.iter().chain(&config.listen_metrics_urls);
-    let addresses = others.map(|url| with_url_context(url, url.peer_address())).collect::<Result<Vec<_>, _>>()?;
-    check_client_ports(config, addresses)
+    check_client_ports(config, peer_and_metrics_addresses(config)?)
+}
+
+/// Returns every address that the member binds.
+pub(super) fn addresses(config: &Config) -> Result<Vec<Address>, Error> {
+    let mut addresses = peer_and_metrics_addresses(config)?;
+    addresses.extend(client_ports(config)?.into_iter().map(|port| port.address));
+    Ok(addresses)
+}
+
+fn peer_and_metrics_addresses(config: &Config) -> Result<Vec<Address>, Error> {
+    let urls = config.listen_peer_urls.iter().chain(&config.listen_metrics_urls);
+    urls.map(|url| with_url_context(url, url.peer_address())).collect()
 }
 
 /// Checks that the client ports can be bound, together with `addresses`.

@@ -4,6 +4,7 @@
 //! It owns every task and shuts down in reverse order. The binary runs one member. Tests and
 //! embedding programs can run any number of independent members.
 
+mod dry_run;
 mod error;
 mod in_process;
 mod lifecycle_log;
@@ -11,6 +12,7 @@ mod lifecycle_thread;
 mod listeners;
 mod memory_report;
 mod pause;
+mod preflight;
 mod rejoin;
 mod status;
 mod storage_guard;
@@ -27,10 +29,8 @@ use std::time::Duration;
 
 use crate::api::faults::Faults;
 use crate::api::grpc::authn::Authenticator;
-use crate::api::grpc::authn::token::Tokens;
 use crate::api::services::Services;
 use crate::autopilot;
-use crate::backup;
 use crate::base::clock::Clock;
 use crate::base::{blocking, member_scope, memory_budget, task};
 use crate::bootstrap::etcd_import::missing_data;
@@ -239,9 +239,9 @@ impl Server {
             Err(error) => return rejoin::after_open_error(&config, error).await,
             Ok(needs_import) => needs_import,
         };
-        let is_resumed = first_start::resume(&mut config)?;
-        if !needs_import && !identity::check_first_start(&config)? && config.data_dir.is_some() {
-            missing_data::reject_nearby_data(&config)?;
+        let preflight::Checked { is_first_start, needs_discovery, backups, tokens } =
+            preflight::check(&mut config, needs_import, &clock)?;
+        if is_first_start {
             listeners::check_available(&config)?;
         }
         // Load the TLS files early to fail fast, because reading the data may be slow.
@@ -252,15 +252,13 @@ impl Server {
             let migrated = blocking::spawn(move || etcd_import::migrate(&config).map(|()| config));
             config = migrated.await.map_err(io::Error::other)??;
         }
-        let backups = backup::configured_store(&config).map_err(Error::Backup)?;
         let is_initialized = identity::check_first_start(&config)?;
-        if config.discovery.is_enabled() && !is_initialized && !is_resumed {
+        if needs_discovery {
             discovery::discover_members(&mut config).await?;
         }
         let config = Arc::new(config);
         lifecycle_log::log_starting(&config, is_initialized);
         etcd_import::warn_of_unused_wal_disk(&config);
-        let tokens = Tokens::open(&config, clock.clone())?;
         let metrics = Arc::new(Metrics::new(&config));
         certificates.export_to(&metrics);
         memory_budget::set_hot_bytes(config.hot_bytes);
@@ -520,6 +518,7 @@ impl Server {
         lifecycle_log::log_published(&config, identity);
         if !is_new {
             lifecycle_log::warn_if_peer_urls_ignored(&config, identity, &self.node.members());
+            lifecycle_log::warn_if_only_member(&config, &self.node.members());
         }
         lifecycle_log::log_cluster_version(identity, is_new, self.node.store());
         if member_scope::is_embedded() {

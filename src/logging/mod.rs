@@ -97,6 +97,14 @@ pub fn init(log: &Log, now: impl Fn() -> Duration + Clone + Send + Sync + 'stati
     os::process::at_exit(flush_at_exit).map_err(Error::Writer)
 }
 
+/// Checks that the journal accepts a connection, without logging to it.
+///
+/// # Errors
+/// [`Error::NoJournal`] if it does not.
+pub fn check_journal() -> Result<(), Error> {
+    Journal::open().map(drop).map_err(Error::NoJournal)
+}
+
 extern "C" fn flush_at_exit() {
     log_backlog::flush(log_backlog::EXIT_TIMEOUT);
 }

@@ -11,8 +11,8 @@ fi
 configuration=/opt/bitnami/etcd/conf/etcd.yaml
 [ -f "$configuration" ] || configuration=${ETCD_CONFIG_FILE:-}
 if [ -n "$configuration" ]; then
-  # A restore must use the directory and the keys that the server will.
-  settings=$(kelson check-config --print "--config-file=$configuration")
+  # A restore must use the directory and the keys that the server will. The server decides whether it can start.
+  settings=$(kelson check-config --print "--config-file=$configuration") || [ -n "$settings" ]
   setting() { printf '%s\n' "$settings" | sed -n "s/^  --$1=//p"; }
   ETCD_DATA_DIR=$(setting data-dir) KELSON_ENCRYPTION_KEY_FILE=$(setting encryption-key-file) KELSON_ENCRYPTION_KMS=$(setting encryption-kms)
   export KELSON_ENCRYPTION_KEY_FILE KELSON_ENCRYPTION_KMS

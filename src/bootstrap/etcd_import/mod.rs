@@ -76,26 +76,13 @@ pub fn migrate(config: &Config) -> Result<(), Error> {
         return Ok(());
     }
     let migration_error = |reason: String| Error::Migration { dir: data_dir.clone(), reason };
-    let db = data_dir.join(ETCD_DB);
-    if !disk.exists(&db)? {
-        return Err(migration_error(format!("{} does not exist", db.display())));
-    }
+    let db = existing_database(&*disk, data_dir)?;
     // etcd holds the same lock for as long as it runs.
     let Some(_lock) = disk.lock(&db)? else {
         return Err(Error::Recovery(format!("etcd is running on {}: stop it first", data_dir.display())));
     };
     let wal_dir = etcd_wal_dir(&*disk, data_dir, config.wal_dir.as_deref())?;
-    let files = match EtcdSource::open(&*disk, data_dir, &wal_dir) {
-        Ok(files) => Ok(files),
-        Err(OpenError::Unreadable(reason)) => Err(reason),
-        // `Error::Migration` advises starting etcd, which would replay a stale WAL onto the
-        // restore.
-        Err(error) => return Err(Error::Recovery(error.to_string())),
-    };
-    if !config.migrate_from_etcd && !files.as_ref().is_ok_and(EtcdSource::is_fresh_restore) {
-        return Err(data_dir::Error::Etcd(data_dir.clone()).into());
-    }
-    let files = files.map_err(migration_error)?;
+    let files = open_importable(config, &*disk, data_dir, &wal_dir)?;
     tracing::info!(
         "data-dir" = %data_dir.display(),
         "local-member-id" = format!("{:x}", files.wal.member_id),
@@ -138,6 +125,44 @@ pub fn migrate(config: &Config) -> Result<(), Error> {
         "imported the data of an etcd member; starting etcd undoes this until the member votes or follows a leader"
     );
     Ok(())
+}
+
+/// Checks that the flags let [`migrate`] find and import etcd's files. etcd may be running.
+///
+/// # Errors
+/// See [`migrate`].
+pub fn check_settings(config: &Config) -> Result<(), Error> {
+    let Some(data_dir) = &config.data_dir else { return Ok(()) };
+    existing_database(&RealDisk, data_dir)?;
+    let wal_dir = etcd_wal_dir(&RealDisk, data_dir, config.wal_dir.as_deref())?;
+    // A running etcd changes its files, so they are read only to recognize a restore, which needs no flag.
+    if !config.migrate_from_etcd {
+        open_importable(config, &RealDisk, data_dir, &wal_dir)?;
+    }
+    Ok(())
+}
+
+fn existing_database(disk: &dyn Disk, data_dir: &Path) -> Result<PathBuf, Error> {
+    let db = data_dir.join(ETCD_DB);
+    if !disk.exists(&db)? {
+        return Err(Error::Migration { dir: data_dir.to_owned(), reason: format!("{} does not exist", db.display()) });
+    }
+    Ok(db)
+}
+
+/// Opens etcd's files, if the flags allow their import.
+fn open_importable(config: &Config, disk: &dyn Disk, data_dir: &Path, wal_dir: &Path) -> Result<EtcdSource, Error> {
+    let files = match EtcdSource::open(disk, data_dir, wal_dir) {
+        Ok(files) => Ok(files),
+        Err(OpenError::Unreadable(reason)) => Err(reason),
+        // `Error::Migration` advises starting etcd, which would replay a stale WAL onto the
+        // restore.
+        Err(error) => return Err(Error::Recovery(error.to_string())),
+    };
+    if !config.migrate_from_etcd && !files.as_ref().is_ok_and(EtcdSource::is_fresh_restore) {
+        return Err(data_dir::Error::Etcd(data_dir.to_owned()).into());
+    }
+    files.map_err(|reason| Error::Migration { dir: data_dir.to_owned(), reason })
 }
 
 /// Checks that a directory without a kelson member holds etcd data. Used by the offline commands.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::error::io_error;
-use super::{DataDir, Error, kind};
+use super::{DataDir, Error, MEMBER, kind};
 use crate::config::Encryption;
 use crate::storage::encryption::{self, Cipher};
 use crate::storage::fs::{self, Disk};
@@ -122,23 +122,8 @@ impl DataDir {
         self.disk.sync_dir(&self.paths.member).map_err(io_error("sync", &self.paths.member))
     }
 
-    /// Returns the first intact copy of the key list, or a corrupt copy if neither is intact.
     fn read_key_list(&self) -> Result<Option<Vec<u8>>, Error> {
-        let is_intact = |list: Option<&[u8]>| list.is_some_and(encryption::is_valid_key_list);
-        let (mut list, mut unreadable): (Option<Vec<u8>>, _) = (None, None);
-        for path in self.key_files() {
-            if is_intact(list.as_deref()) || kind(&*self.disk, &path)?.is_none() {
-                continue;
-            }
-            match fs::read(&*self.disk, &path) {
-                Ok(bytes) => list = Some(bytes),
-                Err(error) => unreadable = Some(io_error("read", &path)(error)),
-            }
-        }
-        match unreadable {
-            Some(error) if !is_intact(list.as_deref()) => Err(error),
-            Some(_) | None => Ok(list),
-        }
+        read_list(&*self.disk, &self.paths.member)
     }
 
     fn unlock_with(
@@ -150,6 +135,36 @@ impl DataDir {
         let opened = Cipher::open(encryption, list, persist);
         self.cipher = opened.map_err(|source| Error::Encryption { data_dir: self.paths.root.clone(), source })?;
         Ok(self)
+    }
+}
+
+/// Checks that `encryption` is valid, and that it has the keys of the member in `data_dir`, if there
+/// is one. Takes no lock and calls no KMS.
+///
+/// # Errors
+/// See [`DataDir::unlock`].
+pub fn check_keys(disk: &dyn Disk, data_dir: &Path, has_member: bool, encryption: &Encryption) -> Result<(), Error> {
+    let list = if has_member { read_list(disk, &data_dir.join(MEMBER))? } else { None };
+    Cipher::check_offline(encryption, list.as_deref())
+        .map_err(|source| Error::Encryption { data_dir: data_dir.to_owned(), source })
+}
+
+/// Returns the first intact copy of the key list, or a corrupt copy if neither is intact.
+fn read_list(disk: &dyn Disk, member: &Path) -> Result<Option<Vec<u8>>, Error> {
+    let is_intact = |list: Option<&[u8]>| list.is_some_and(encryption::is_valid_key_list);
+    let (mut list, mut unreadable): (Option<Vec<u8>>, _) = (None, None);
+    for path in KEY_FILES.map(|name| member.join(name)) {
+        if is_intact(list.as_deref()) || kind(disk, &path)?.is_none() {
+            continue;
+        }
+        match fs::read(disk, &path) {
+            Ok(bytes) => list = Some(bytes),
+            Err(error) => unreadable = Some(io_error("read", &path)(error)),
+        }
+    }
+    match unreadable {
+        Some(error) if !is_intact(list.as_deref()) => Err(error),
+        Some(_) | None => Ok(list),
     }
 }
 

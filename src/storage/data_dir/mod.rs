@@ -72,6 +72,7 @@ pub use self::etcd_files::{EtcdFiles, frozen_database_note};
 pub use self::filling::{
     TEMP_DIR_PREFIX, abort_restore, begin_restore, discard_interrupted_replay, is_vacant, is_vacant_for_wal,
 };
+pub use self::keys::check_keys;
 pub use self::leftovers::list_leftovers;
 pub use self::lifecycle::{Lifecycle, Stage};
 pub use self::survey::{Contents, classify, is_restoring};

@@ -3,18 +3,14 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::path::{Path, absolute};
 use std::process::ExitCode;
 
-use kelson::Config;
-use kelson::config::{LogOutput, Parsed, effective};
-use kelson::internal::api::grpc::authn::token::Tokens;
+use kelson::config::{Parsed, effective};
 use kelson::internal::base::clock::Clock;
 use kelson::internal::base::escape;
-use kelson::internal::storage::data_dir;
 use kelson::internal::storage::encryption::key_provider::KeyProviders;
-use kelson::internal::tls::{Transports, configured_certificates};
-use rustix::fs::{Access, access};
+use kelson::internal::tls::configured_certificates;
+use kelson::{Config, Server};
 use serde_json::json;
 
 use crate::args::{Command, exit, native, switch};
@@ -24,7 +20,8 @@ use crate::console::print;
 /// The `check-config` command.
 pub const COMMAND: Command = Command {
     name: "check-config",
-    long: "Validates a member's configuration without starting it. Writes nothing to disk.
+    long: "Validates a member's configuration without starting it. Writes nothing to disk. Fails where a
+start would, and on unsafe values about which a start only warns.
 
 Accepts the server's flags, environment variables and --config-file; see kelson server --help.",
     flags: &[switch("print", "Print the effective settings, without secrets. JSON always includes them."), WRITE_OUT],
@@ -75,6 +72,13 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
     match report {
         Ok(report) => print(&report),
         Err(error) => {
+            // A member may start in spite of the error, and scripts need its settings then too.
+            if prints_settings
+                && !is_json
+                && let Ok(settings) = format_settings(&config, &given)
+            {
+                print(&settings);
+            }
             print_json_error(&error);
             native::failure(&error)
         }
@@ -106,52 +110,7 @@ fn format_settings(config: &Config, given: &BTreeSet<&str>) -> Result<String, St
 }
 
 fn check(config: &Config) -> Result<(), String> {
-    let has_data = config.data_dir.as_ref().is_some_and(|directory| directory.join("member").exists());
-    if let Some(error) = config.initial_refusal.as_ref().filter(|_| !has_data) {
-        return Err(error.clone());
-    }
-    // Skip this check with auto TLS, because it would write the generated certificates to disk.
-    if !config.client_tls.makes_certificate() && !config.peer_tls.makes_certificate() {
-        Transports::open(config, &Clock::system()).map_err(|error| error.to_string())?;
-    }
-    Tokens::open(config, Clock::system()).map_err(|error| error.to_string())?;
-    KeyProviders::load(&config.encryption).map_err(|error| error.to_string())?;
-    // An existing member needs to write only inside `member/`.
-    let writable_dir = config.data_dir.as_ref().map(|dir| if has_data { dir.join("member") } else { dir.clone() });
-    for (flag, path) in [("data-dir", &writable_dir), ("wal-dir", &config.wal_dir)] {
-        path.as_deref().map_or(Ok(()), |path| check_directory(flag, path))?;
-    }
-    if let Some(data_dir) = &config.data_dir {
-        data_dir::check_paths(data_dir, config.wal_dir.as_deref()).map_err(|error| error.to_string())?;
-    }
-    for output in &config.log.outputs {
-        if let LogOutput::File(path) = output {
-            match path.parent().filter(|parent| config.log.rotation.is_some() && !parent.as_os_str().is_empty()) {
-                Some(directory) => check_directory("log-outputs", directory)?,
-                None => check_file("log-outputs", path)?,
-            }
-        }
-    }
-    config.audit_log.path.as_deref().map_or(Ok(()), |path| check_file("audit-log", path))
-}
-
-/// Checks that `path` is a writable directory, or that the current user can create it.
-fn check_directory(flag: &str, path: &Path) -> Result<(), String> {
-    let invalid = |reason: String| format!("--{flag} {}: {reason}", path.display());
-    let absolute_path = absolute(path).map_err(|error| invalid(error.to_string()))?;
-    let existing = absolute_path.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
-    if !existing.is_dir() {
-        return Err(invalid(format!("{} is not a directory", existing.display())));
-    }
-    access(existing, Access::WRITE_OK | Access::EXEC_OK)
-        .map_err(|error| invalid(format!("{} is not writable: {error}", existing.display())))
-}
-
-/// Checks that the parent directory of `path` exists.
-fn check_file(flag: &str, path: &Path) -> Result<(), String> {
-    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    if parent.is_dir() {
-        return Ok(());
-    }
-    Err(format!("--{flag} {}: directory {} does not exist", path.display(), parent.display()))
+    let mut errors = config.unsafe_settings().to_vec();
+    errors.extend(Server::dry_run(config.clone()).err().map(|error| error.to_string()));
+    if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) }
 }
