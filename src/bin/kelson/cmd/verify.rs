@@ -92,13 +92,24 @@ fn verify_members(matches: &Matches, endpoints: &str) -> Result<Report, CommandE
     if hashes.iter().map(ids).collect::<BTreeSet<_>>().len() < hashes.len() {
         eprintln!("warning: some endpoints have the same member ID, so a member may have been compared with itself");
     }
-    let is_ok = hashes.iter().all(|response| response.hash == hashes[0].hash);
-    text += if is_ok {
+    let cluster_ids: BTreeSet<_> = hashes.iter().filter_map(ids).map(|(cluster, _)| format!("{cluster:x}")).collect();
+    let cluster_ids = Vec::from_iter(cluster_ids);
+    let hashes_match = hashes.iter().all(|response| response.hash == hashes[0].hash);
+    text += if hashes_match {
         "all hashes match\n"
     } else {
         "DIFFERENT: at least one member has corrupt data, or the cluster is split\n"
     };
-    Ok(Report { is_ok, text, json: json!({ "ok": is_ok, "revision": revision, "members": members }) })
+    if cluster_ids.len() > 1 {
+        text += &format!(
+            "DIFFERENT: the endpoints belong to separate clusters, with the cluster IDs {}. If they should be one \
+             cluster, restore each member with the same --initial-cluster\n",
+            cluster_ids.join(", ")
+        );
+    }
+    let is_ok = hashes_match && cluster_ids.len() <= 1;
+    let json = json!({ "ok": is_ok, "revision": revision, "members": members, "cluster_ids": cluster_ids });
+    Ok(Report { is_ok, text, json })
 }
 
 /// Returns a common revision and each member's hash at it, all with the same compaction revision.

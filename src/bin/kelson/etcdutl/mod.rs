@@ -200,6 +200,7 @@ async fn restore_snapshot(matches: Matches) -> Result<(), ExitError> {
     if (matches.uint("bump-revision") > 0) != matches.is_on("mark-compacted") {
         return Err(ExitError::args("--mark-compacted required if --revision-bump > 0"));
     }
+    require_listed_name(&matches)?;
     let directory = match matches.text("data-dir") {
         "" => format!("{}.etcd", matches.text("name")),
         directory => directory.to_owned(),
@@ -211,8 +212,8 @@ async fn restore_snapshot(matches: Matches) -> Result<(), ExitError> {
     status::reject_stale_db(&file).map_err(ExitError::error)?;
     fs::metadata(&file).map_err(|error| ExitError::error(format!("open {file}: {}", go_error_text(&error))))?;
     let names = restore::FLAGS.iter().map(|flag| flag.name).filter(|name| {
-        // Always pass `--initial-cluster`. Its default lists only the member `default`, so any
-        // other `--name` is rejected, as in etcdutl.
+        // Always pass `--initial-cluster`. Its default has a fixed peer URL, so any other
+        // advertised URL is rejected, as in etcdutl.
         (matches.is_given(name) || *name == "initial-cluster") && *name != "write-out"
     });
     let mut restore_args = Matches::from_values(names.map(|name| (name, matches.text(name).to_owned())));
@@ -230,6 +231,18 @@ async fn restore_snapshot(matches: Matches) -> Result<(), ExitError> {
             let mismatch = if matches.is_on("skip-hash-check") { None } else { hash_mismatch(&file) };
             return Err(ExitError::error(mismatch.unwrap_or_else(|| error.to_string())));
         }
+    }
+    Ok(())
+}
+
+/// Rejects a `--name` that `--initial-cluster` lacks. The server would derive a single-member cluster
+/// from the name, but etcdutl does not.
+fn require_listed_name(matches: &Matches) -> Result<(), ExitError> {
+    let name = matches.text("name");
+    let is_other = |entry: &str| entry.trim().split_once('=').is_some_and(|(listed, _)| listed != name);
+    if !name.is_empty() && matches.text("initial-cluster").split(',').all(is_other) {
+        let reason = format!("couldn't find local name {name:?} in the initial cluster configuration");
+        return Err(ExitError::error(reason));
     }
     Ok(())
 }

@@ -9,6 +9,7 @@ pub mod output;
 pub mod plaintext;
 pub mod restore;
 pub mod save;
+mod single_member;
 pub mod status;
 
 pub use restore::config;

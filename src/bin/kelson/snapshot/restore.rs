@@ -113,6 +113,7 @@ const SERVER_FLAGS: [&str; 8] = [
 pub fn run(matches: &Matches) -> Result<String, CommandError> {
     let source = parse_source(matches).map_err(CommandError::Usage)?;
     let config = config(matches).map_err(CommandError::Usage)?;
+    super::single_member::warn_if_unintended(matches, &source.file);
     let is_replica = matches.try_is_on("replica").map_err(CommandError::Usage)?;
     if is_replica && source.bump_revision > 0 {
         return Err(CommandError::Usage(format!("--replica and --{BUMP} are mutually exclusive")));

@@ -101,9 +101,24 @@ pub fn diagnose_all(
     previous: &[Cluster],
     reports: &BTreeMap<String, MemberReport>,
 ) -> Vec<Vec<Finding>> {
-    let findings =
-        |cluster| find_split(cluster, current, previous).into_iter().chain(diagnose(cluster, previous, reports));
+    let findings = |cluster| {
+        let split = find_split(cluster, current, previous).or_else(|| find_other_cluster(cluster, current));
+        split.into_iter().chain(diagnose(cluster, previous, reports))
+    };
     current.iter().map(|cluster| findings(cluster).collect()).collect()
+}
+
+/// Reports endpoints that respond with another cluster ID than the members of `cluster`.
+fn find_other_cluster(cluster: &Cluster, current: &[Cluster]) -> Option<Finding> {
+    let id = cluster.samples().next()?.cluster_id();
+    let other = current.iter().flat_map(Cluster::samples).map(Sample::cluster_id).find(|other| *other != id)?;
+    Some(Finding {
+        is_problem: true,
+        summary: format!("the endpoints belong to separate clusters, with the cluster IDs {id:x} and {other:x}"),
+        advice: "Each accepts its own writes. If they should be one cluster, stop all members and restore each with \
+                 the same --initial-cluster. Otherwise examine one cluster at a time"
+            .to_owned(),
+    })
 }
 
 /// Reports members with one cluster ID that follow different leaders. The parts of a split cluster
@@ -526,7 +541,14 @@ fn check_encryption(cluster: &Cluster, reports: &BTreeMap<String, MemberReport>,
                 "Keep the old keys until it has finished",
             );
         }
-        if state.provider == "kms" && sample.try_metric("kelson_encryption_kms_available").is_some_and(|up| up < 1.0) {
+        if sample.try_metric("kelson_encryption_key_file_available").is_some_and(|usable| usable < 1.0) {
+            findings.problem(
+                format!("{name} cannot read its keys from its key file, so it could not start again"),
+                "Keep the member running. Restore the file, or write a new key to it and wait for the rotation",
+            );
+        } else if state.provider == "kms"
+            && sample.try_metric("kelson_encryption_kms_available").is_some_and(|up| up < 1.0)
+        {
             findings.problem(format!("{name} cannot use its KMS"), "Repair the plugin before you restart the member");
         }
     }
