@@ -1,7 +1,10 @@
 //! A setting is honoured or rejected: misspelt names, stray characters, and `check-config`'s output.
 
+mod values;
+mod verdicts;
+
 use std::fs;
-use std::process::Command;
+use std::process::{Command, Output};
 
 use serde_json::Value;
 use tempfile::TempDir;
@@ -25,12 +28,17 @@ impl Shell {
         fs::write(self.0.path().join(name), content).unwrap();
     }
 
-    /// Runs `NAME=VALUE… ARGUMENT…`. Returns stdout on success, and otherwise all output.
-    fn run(&self, line: &str) -> Result<String, String> {
+    /// Runs `NAME=VALUE… ARGUMENT…`.
+    fn output(&self, line: &str) -> Output {
         let words = || line.split(' ');
         let env: Vec<_> = words().map_while(|word| word.split_once('=')).collect();
         let mut command = Command::new(KELSON);
-        let output = command.args(words().skip(env.len())).env_clear().envs(env).current_dir(&self.0).output().unwrap();
+        command.args(words().skip(env.len())).env_clear().envs(env).current_dir(&self.0).output().unwrap()
+    }
+
+    /// Like [`Self::output`]. Returns stdout on success, and otherwise all output.
+    fn run(&self, line: &str) -> Result<String, String> {
+        let output = self.output(line);
         let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
         if output.status.success() { Ok(stdout) } else { Err(stdout + &stderr) }
     }
@@ -158,7 +166,8 @@ fn offline_commands_use_the_servers_key_variables() {
 #[test]
 fn check_config_prints_derived_values_and_no_secrets() {
     let shell = Shell::new();
-    let line = "ETCD_NAME=a check-config --snapshot-count=0 --discovery-password=sesame --discovery-user=u:sesame \
+    let line = "AWS_ENDPOINT_URL=https://127.0.0.1:1 AWS_ACCESS_KEY_ID=dummy AWS_SECRET_ACCESS_KEY=sesame \
+                ETCD_NAME=a check-config --snapshot-count=0 --discovery-password=sesame --discovery-user=u:sesame \
                 --initial-cluster-token=sesame --backup-url=s3://u:sesame@b --encryption-key-file=keys";
     let [text, json] = ["--print", "-w json"].map(|flag| shell.run(&format!("{line} {flag}")).unwrap());
     assert!([&text, &json].iter().all(|output| !output.contains("sesame") && !output.contains(KEY)), "{text}");

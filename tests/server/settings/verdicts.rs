@@ -1,0 +1,92 @@
+//! `check-config`, `verify` and `explain` pass nothing that a start rejects or that splits a cluster.
+
+use std::fs;
+
+use super::{FIXTURES, KEY, Shell};
+use crate::common::until;
+use crate::processes::{Member, initial_cluster, start_three};
+
+/// Any request for an object store would go to a closed port on the loopback interface.
+const STORE: &str = "AWS_ENDPOINT_URL=http://127.0.0.1:1 AWS_ACCESS_KEY_ID=dummy";
+
+#[tokio::test]
+async fn check_config_fails_where_a_start_does() {
+    let shell = Shell::new();
+    let root = shell.0.path();
+    shell.write("other", KEY.replace("AQEB", "AgIC"));
+    shell.write("s.db", fs::read(format!("{FIXTURES}/etcd-3.7.3.snapshot")).unwrap());
+    shell.run("snapshot restore s.db --data-dir=encrypted --encryption-key-file=keys").unwrap();
+    shell.run("snapshot restore s.db --data-dir=plain").unwrap();
+    let cases = [
+        ("--backup-url=bucket/prod", "not a valid URL"),
+        ("--backup-url=gcs://b", "gcs://b"),
+        ("--backup-url=s3://b", "AWS_SECRET_ACCESS_KEY"),
+        ("--audit-log=.", "--audit-log"),
+        ("--log-outputs=.", "directory"),
+        ("--data-dir=encrypted", "is encrypted with key"),
+        ("--data-dir=encrypted --encryption-key-file=other", "is encrypted with key"),
+        ("--data-dir=plain --wal-dir=elsewhere", "--wal-dir"),
+        ("--initial-cluster-state=existing", "names no other member"),
+        ("--auto-tls --peer-cert-file=none.crt --peer-key-file=none.key", "none.crt"),
+        ("--listen-metrics-urls=unix:///dev/null/socket", "listen on"),
+        ("--discovery-token=t --discovery-endpoints=https://127.0.0.1:1 --discovery-cacert=none.crt", "none.crt"),
+    ];
+    for (index, (flags, part)) in cases.into_iter().enumerate() {
+        shell.rejects(&format!("{STORE} check-config {flags}"), part);
+        let flags: Vec<_> = flags.split(' ').map(str::to_owned).collect();
+        let mut member = Member::new(root, &format!("m{index}")).with(&flags);
+        let directory = root.to_owned();
+        member.prepare = Box::new(move |command| {
+            command.current_dir(&directory).envs(STORE.split(' ').filter_map(|pair| pair.split_once('=')));
+        });
+        member.start("", "");
+        assert_eq!(member.ended().await.0, Some(1), "{flags:?}");
+        assert!(member.log().lines().last().unwrap().contains(part), "{}", member.log());
+    }
+    shell.rejects("check-config --backup-dir=keys", "is not a directory");
+    shell.rejects("check-config --listen-metrics-urls=http://0.0.0.0:2380", "the same port");
+    shell.run("check-config --data-dir=encrypted --encryption-key-file=keys").unwrap();
+    shell.run("check-config --auto-tls --audit-log=default.etcd/audit --backup-dir=b").unwrap();
+    assert!(!root.join("default.etcd").exists() && !root.join("b").exists());
+}
+
+#[tokio::test]
+async fn members_restored_without_their_cluster_are_reported() {
+    let shell = Shell::new();
+    let mut members = start_three(shell.0.path()).await;
+    shell.run(&format!("snapshot save s.db --endpoints={}", members[0].client_url)).unwrap();
+    members.iter_mut().for_each(Member::kill);
+    for member in &mut members[..2] {
+        fs::remove_dir_all(&member.data).unwrap();
+        let Member { name, peer_url, data, .. } = &*member;
+        let data = data.display();
+        let restore =
+            format!("snapshot restore s.db --name={name} --initial-advertise-peer-urls={peer_url} --data-dir={data}");
+        shell.rejects(&format!("utl {restore}"), "couldn't find local name");
+        let output = shell.output(&restore);
+        assert!(output.status.success() && String::from_utf8_lossy(&output.stderr).contains("the only member"));
+        member.restart();
+        member.ready().await;
+        let member = &*member;
+        until("the warning", async || member.log().contains("although --initial-cluster lists others")).await;
+    }
+    for command in ["verify", "explain --time=10ms"] {
+        let line = format!("{command} --endpoints={},{}", members[0].client_url, members[1].client_url);
+        shell.rejects(&line, "separate clusters");
+    }
+}
+
+#[tokio::test]
+async fn explain_reports_a_deleted_key_file() {
+    let shell = Shell::new();
+    let keys = shell.0.path().join("keys");
+    let mut member = Member::new(shell.0.path(), "m").with(&[format!("--encryption-key-file={}", keys.display())]);
+    member.start(&initial_cluster([&member]), "new");
+    member.ready().await;
+    shell.run("check-config --data-dir=m.data --encryption-key-file=keys").unwrap();
+    let explain = format!("explain --time=1s {}", member.client_url);
+    let is_reported = || shell.run(&explain).is_err_and(|text| text.contains("could not start again"));
+    assert!(!is_reported());
+    fs::remove_file(keys).unwrap();
+    until("the problem", async || is_reported()).await;
+}
