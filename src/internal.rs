@@ -17,6 +17,7 @@ export!(
     backup,
     base,
     bootstrap,
+    diagnosis,
     lease,
     logging,
     maintenance,

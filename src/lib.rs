@@ -91,6 +91,7 @@ cfg_if::cfg_if! {
         pub mod client;
         mod compat;
         pub mod config;
+        mod diagnosis;
         mod embed;
         #[doc(hidden)]
         pub mod internal;

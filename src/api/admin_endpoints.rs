@@ -23,6 +23,7 @@ use crate::api::{gateway, http, member_health};
 use crate::base::blocking::Pool;
 use crate::base::escape;
 use crate::config::{Config, help};
+use crate::diagnosis;
 use crate::maintenance::prefix_stats::{PrefixUsage, prefix_usage};
 use crate::metrics::code_name;
 use crate::proto::etcdserverpb as pb;
@@ -97,7 +98,7 @@ impl AdminEndpoints {
     /// Returns true if `request` is for one of these endpoints.
     pub fn matches(&self, request: &Request<Incoming>) -> bool {
         let path = request.uri().path();
-        let is_known_path = [REPORT_PATH, PREFIXES_PATH, http::autopilot::PATH].contains(&path)
+        let is_known_path = [REPORT_PATH, PREFIXES_PATH, diagnosis::autopilot::PATH].contains(&path)
             || [LOAD_PATH, MEMBER_PATH].contains(&path) && self.conn_stats.is_some();
         is_known_path && request.method() == Method::GET
     }
@@ -114,7 +115,7 @@ impl AdminEndpoints {
             let result = match parts.uri.path() {
                 _ if parts.extensions.get::<http::key_names::Visible>().is_none() => Err(WEAK_LISTENER),
                 REPORT_PATH => this.report(&credentials).await,
-                http::autopilot::PATH => this.autopilot(&credentials).await,
+                diagnosis::autopilot::PATH => this.autopilot(&credentials).await,
                 MEMBER_PATH => this.member(&credentials, parts.uri.query().unwrap_or_default()).await,
                 LOAD_PATH => this.client_load(&credentials).await,
                 _ => this.prefixes(&credentials).await,
@@ -152,7 +153,7 @@ impl AdminEndpoints {
     /// Returns the state of automatic repair to any user, as the Status RPC does for its data.
     async fn autopilot(&self, credentials: &Credentials) -> Result<String, HttpError> {
         self.authn.require_user(credentials).await.map_err(|_| LOGIN_REQUIRED)?;
-        let report = http::autopilot::Report::from(crate::autopilot::status(self.authn.node()));
+        let report = diagnosis::autopilot::Report::from(crate::autopilot::status(self.authn.node()));
         Ok(format!("{:#}\n", json!(report)))
     }
 

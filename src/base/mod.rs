@@ -14,6 +14,7 @@ pub mod memory_budget;
 pub mod mutants;
 pub mod os;
 pub mod pending_io;
+pub mod printable;
 mod read_queue;
 pub mod rounds;
 pub mod shell;

@@ -17,6 +17,7 @@ const KELSON: Layers = &[
     &["bootstrap", "client"],
     &["net"],
     &["api"],
+    &["diagnosis"],
     &["autopilot", "backup", "lease", "maintenance"],
     &["raft"],
     &["persist", "watch"],

@@ -7,7 +7,6 @@
 //! This module does no networking. Listeners pass requests to [`HttpEndpoints`], which queries the
 //! member through [`Probe`].
 
-pub mod autopilot;
 mod health;
 pub mod key_names;
 mod origin_check;

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use kelson::config::{self, Encryption};
 use kelson::internal::base::escape;
+pub use kelson::internal::base::printable::plural;
 use serde_json::Value;
 
 use crate::args::{Command, CommandError, Flag, Matches, native, option, print_stderr};
@@ -36,12 +37,6 @@ pub fn is_json(matches: &Matches) -> Result<bool, CommandError> {
 /// Formats a document as one line that is safe to print on a terminal.
 pub fn json_line(document: &Value) -> String {
     format!("{}\n", escape::json(&document.to_string()))
-}
-
-/// Formats a count with a regular noun: `1 key`, `2 keys`.
-pub fn plural(count: impl std::fmt::Display, noun: &str) -> String {
-    let count = count.to_string();
-    format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
 }
 
 /// Warns that a new cluster, which continues after `revision`, may reuse revisions of the old one.

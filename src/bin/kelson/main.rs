@@ -14,7 +14,6 @@ cfg_if::cfg_if! {
         mod console;
         mod etcdctl;
         mod etcdutl;
-        mod printable;
         mod process;
         mod snapshot;
         mod table;
@@ -22,6 +21,7 @@ cfg_if::cfg_if! {
     }
 }
 
+use kelson::internal::base::printable;
 use std::ffi::OsString;
 use std::process::ExitCode;
 

@@ -17,12 +17,11 @@ use crate::api::router::{Handler, ResponseFuture};
 use crate::bootstrap::Error;
 use crate::bootstrap::startup_ports::{REQUEST_BYTES_MAX, StartupPorts};
 use crate::config::Config;
+pub use crate::diagnosis::cluster::WAITING;
 use crate::proto::Codec;
 use crate::proto::peer::{ProbeRequest, ProbeResponse};
 use crate::tls::Transports;
 
-/// The start of the error with which a waiting member rejects requests.
-pub const WAITING: &str = "waiting to join the cluster";
 /// Time for which the client ports stay closed. Clients skip a closed port, so an ordinary repair
 /// fails none of their requests.
 const CLIENT_PORTS_DELAY: Duration = Duration::from_secs(5);

@@ -1,5 +1,4 @@
 //! Connections to running members, shared by the subcommands.
 
 pub mod dial;
-pub mod scrape;
 pub mod session;

@@ -6,14 +6,15 @@ use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use kelson::config::go_parse::byte_size;
-use kelson::internal::api::http::autopilot::Report;
+use kelson::internal::diagnosis::autopilot::Report;
+use kelson::internal::diagnosis::cluster::{Cluster, MemberStatus, NO_LEADER_ADVICE, Sample, previous_sample};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::args::{Command, ExitError, Matches, duration, print, switch};
-use crate::cmd::cluster_status::{Cluster, MemberStatus, NO_LEADER_ADVICE, Poller, Sample, require_status};
+use crate::cmd::cluster_status::{Poller, require_status};
 use crate::common::json_line;
-use crate::printable::{MESSAGE_CHARS_MAX, NAME_CHARS_MAX, printable, shorten};
+use crate::printable::{MESSAGE_CHARS_MAX, NAME_CHARS_MAX, format_millis, printable, shorten};
 use crate::table::{compact_table, table};
 use crate::terminal::{self, Screen};
 
@@ -147,13 +148,6 @@ pub fn render_frame(current: &[Cluster], previous: &[Cluster], width: usize) -> 
     current.iter().map(section).collect::<Vec<_>>().join("\n")
 }
 
-/// Finds the same member's sample in the `previous` poll.
-pub fn previous_sample<'a>(previous: &'a [Cluster], sample: &Sample) -> Option<&'a Sample> {
-    let all = previous.iter().flat_map(|cluster| &cluster.members).filter_map(|observed| observed.sample.as_ref().ok());
-    all.into_iter()
-        .find(|earlier| earlier.member_id() == sample.member_id() && earlier.cluster_id() == sample.cluster_id())
-}
-
 /// Renders a cluster's summary line and member table in `width` columns.
 pub fn render_cluster(cluster: &Cluster, previous: &[Cluster], width: usize) -> String {
     let name = |id: u64| {
@@ -267,11 +261,6 @@ fn member_row(sample: &Sample, previous: Option<&Sample>, index: u64) -> Vec<Str
     ]
 }
 
-/// Formats seconds as milliseconds: `0.0123` becomes `12.3 ms`.
-pub fn format_millis(seconds: f64) -> String {
-    format!("{:.1} ms", seconds * 1000.0)
-}
-
 /// Renders the top key prefixes by write rate, then by size. Returns an empty string if no member
 /// exports prefix metrics.
 fn render_prefixes(cluster: &Cluster, previous: &[Cluster], width: usize) -> String {
@@ -318,10 +307,10 @@ fn render_prefixes(cluster: &Cluster, previous: &[Cluster], width: usize) -> Str
 
 #[cfg(test)]
 mod tests {
+    use kelson::internal::diagnosis::scrape::Scrape;
     use kelson::proto::etcdserverpb::{Member, StatusResponse};
 
     use super::*;
-    use crate::client::scrape::Scrape;
 
     /// Builds a single-member cluster with the given `/metrics` response.
     fn cluster(at: Duration, metrics: Result<&str, &str>) -> [Cluster; 1] {

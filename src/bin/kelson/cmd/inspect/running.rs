@@ -5,10 +5,11 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use kelson::config::go_parse::byte_size;
+use kelson::internal::diagnosis::cluster::MemberStatus;
 use serde_json::{Value, json};
 
 use crate::args::{Command, ExitError, Matches, exit, print};
-use crate::cmd::cluster_status::{MemberStatus, Poller};
+use crate::cmd::cluster_status::Poller;
 use crate::common::json_line;
 
 /// The form of `inspect` that takes URLs.

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use crate::cmd::cluster_status::{Cluster, Sample};
-use crate::printable::{MESSAGE_CHARS_MAX, printable};
+use super::cluster::{Cluster, Sample};
+use crate::base::printable::{MESSAGE_CHARS_MAX, printable};
 
 /// The encryption at rest of one member.
 #[derive(Serialize)]

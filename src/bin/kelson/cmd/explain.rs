@@ -1,10 +1,7 @@
 //! `kelson explain`: diagnoses a cluster from its members' status, metrics and debug reports, and
 //! suggests fixes.
 //!
-//! This module collects the data and prints the result. The rules are in `diagnosis`.
-
-mod diagnosis;
-mod encryption;
+//! This module collects the data and prints the result. The rules are in the library's `diagnosis`.
 
 use std::collections::BTreeMap;
 use std::fs::{OpenOptions, Permissions};
@@ -14,16 +11,18 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use kelson::internal::base::clock::Clock;
+use kelson::internal::diagnosis::cluster::{Cluster, Sample};
+use kelson::internal::diagnosis::encryption;
+use kelson::internal::diagnosis::rules::{Finding, MemberReport, diagnose_all, may_have_backups};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::args::{Command, ExitError, Matches, duration, exit, print, text};
-use crate::cmd::cluster_status::{Cluster, Poller, Sample, require_status};
+use crate::cmd::cluster_status::{Poller, require_status};
 use crate::cmd::top;
 use crate::etcdctl::json::message;
 use crate::printable::{MESSAGE_CHARS_MAX, printable};
 use crate::terminal;
-use diagnosis::{Finding, MemberReport, diagnose_all, may_have_backups};
 
 /// The definition of the `explain` command.
 pub const EXPLAIN: Command = Command {

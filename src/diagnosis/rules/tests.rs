@@ -1,9 +1,9 @@
 //! Tests of the diagnostic rules on made-up clusters.
 
-use kelson::proto::etcdserverpb::{Member, ResponseHeader, StatusResponse};
+use crate::proto::etcdserverpb::{Member, ResponseHeader, StatusResponse};
 
 use super::*;
-use crate::client::scrape::Scrape;
+use crate::diagnosis::scrape::Scrape;
 
 /// Returns a healthy member of a cluster whose leader is member 1.
 fn member(id: u64, metrics: &str) -> MemberStatus {
@@ -148,7 +148,7 @@ fn pending_repairs_are_reported_and_a_spare_needs_no_promotion() {
 
 #[test]
 fn two_wiped_members_need_a_disk_or_a_forced_cluster() {
-    let waiting = kelson::internal::bootstrap::self_heal::WAITING;
+    let waiting = crate::diagnosis::cluster::WAITING;
     let diagnosis = |third: &str| {
         let change = |members: &mut Vec<MemberStatus>| {
             status(&mut members[0]).leader = 0;

@@ -5,18 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use kelson::config::go_parse::{byte_size, go_duration};
-use kelson::internal::base::clock::Clock;
-use kelson::internal::state::freeze;
-use kelson::internal::tls::expiry::Expiry;
-use kelson::proto::etcdserverpb as pb;
 use serde_json::{Value, json};
 
+use super::cluster::{Cluster, MemberStatus, NO_LEADER_ADVICE, Sample, WRONG_MEMBER, previous_sample};
 use super::encryption;
-use crate::cmd::cluster_status::{Cluster, MemberStatus, NO_LEADER_ADVICE, Sample, WRONG_MEMBER};
-use crate::cmd::top::{format_millis, previous_sample};
-use crate::common::plural;
-use crate::printable::{MESSAGE_CHARS_MAX, printable, shell_quote};
+use crate::base::clock::Clock;
+use crate::base::printable::{MESSAGE_CHARS_MAX, format_millis, plural, printable, shell_quote};
+use crate::config::go_parse::{byte_size, go_duration};
+use crate::proto::etcdserverpb as pb;
+use crate::state::freeze;
+use crate::tls::expiry::Expiry;
 
 /// A problem or suggestion, with advice for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,10 +1,10 @@
 //! Parses the Prometheus text format from the `/metrics` endpoint of kelson or etcd, for
-//! `cluster_status`.
+//! `cluster`.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-use kelson::internal::metrics::BucketCounts;
+use crate::metrics::BucketCounts;
 
 /// The series of one scrape, by metric name.
 #[derive(Clone, Debug, Default)]
