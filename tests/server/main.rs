@@ -72,6 +72,7 @@ mod nemesis;
 mod operate;
 mod process;
 mod progress;
+mod readable;
 mod recovery;
 mod releases;
 mod repair;
