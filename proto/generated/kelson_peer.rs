@@ -497,6 +497,8 @@ pub struct ReportResponse {
 pub struct HealthRequest {
     #[prost(message, optional, tag = "1")]
     pub envelope: ::core::option::Option<Envelope>,
+    #[prost(bool, tag = "2")]
+    pub wants_diagnostics: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HealthResponse {
@@ -506,6 +508,8 @@ pub struct HealthResponse {
     pub problem: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
     pub metrics: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub diagnostics: ::prost::alloc::string::String,
 }
 /// Generated client implementations.
 pub mod peer_client {

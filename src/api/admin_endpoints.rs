@@ -3,7 +3,6 @@
 //! permit.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use ::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use bytes::Bytes;
@@ -13,16 +12,18 @@ use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 use tonic::body::Body;
 
+use super::debug_report::Reporter;
+use super::events::EventLog;
+use super::findings::Findings;
 use super::middleware::slow_log::SlowLog;
 use super::router::ResponseFuture;
 use crate::api::grpc::authn::{Authenticator, Credentials};
 use crate::api::grpc::peer::HealthSource;
 use crate::api::middleware::conn_stats::ConnStats;
 use crate::api::router::format_remote_addr;
-use crate::api::{gateway, http, member_health};
+use crate::api::{gateway, http, member_health, render};
 use crate::base::blocking::Pool;
 use crate::base::escape;
-use crate::config::{Config, help};
 use crate::diagnosis;
 use crate::maintenance::prefix_stats::{PrefixUsage, prefix_usage};
 use crate::metrics::code_name;
@@ -36,11 +37,17 @@ const PREFIXES_PATH: &str = "/debug/prefixes";
 const LOAD_PATH: &str = "/debug/load";
 /// The health of the member `?id=HEX`. Requires `--enable-ui`.
 const MEMBER_PATH: &str = "/debug/member";
+/// Recent changes of the leader, the members and the alarms. Requires `--enable-ui`.
+const EVENTS_PATH: &str = "/debug/events";
+/// The findings of `kelson explain`. Requires `--enable-ui`.
+const FINDINGS_PATH: &str = "/debug/findings";
+/// Turns posted values into YAML or a diff. Requires `--enable-ui`.
+const RENDER_PATH: &str = "/debug/render";
 
 /// Maximum health checks in flight.
 const HEALTH_CHECKS_MAX: usize = 64;
-/// Time for listing files. The report must also work while the disk hangs.
-const LISTING_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum request bodies in memory.
+const RENDERS_MAX: usize = 4;
 /// Maximum requests queued for a scan of the keys or connections.
 const QUEUED_SCANS_MAX: usize = 8;
 
@@ -48,8 +55,6 @@ const QUEUED_SCANS_MAX: usize = 8;
 pub struct AdminEndpoints {
     /// Authenticates and authorizes requests.
     pub authn: Arc<Authenticator>,
-    /// The member's configuration.
-    pub config: Arc<Config>,
     /// Statistics of the client connections, if enabled.
     pub conn_stats: Option<Arc<ConnStats>>,
     /// Records the slowest calls.
@@ -57,6 +62,10 @@ pub struct AdminEndpoints {
     scan_pool: Pool,
     local_health: HealthSource,
     health_slots: Semaphore,
+    render_slots: Semaphore,
+    reporter: Arc<Reporter>,
+    events: Arc<EventLog>,
+    findings: Findings,
 }
 
 /// The status and body of an error response.
@@ -72,26 +81,32 @@ const WEAK_LISTENER: HttpError = HttpError(
 );
 const LOGIN_REQUIRED: HttpError = HttpError(StatusCode::FORBIDDEN, "this endpoint requires a user's token\n");
 const NO_MEMBER: HttpError = HttpError(StatusCode::NOT_FOUND, "expected ?id= with a member's ID in hexadecimal\n");
+const BAD_VALUES: HttpError =
+    HttpError(StatusCode::BAD_REQUEST, "expected a JSON object with one or two values of up to 4 MiB each\n");
 const BUSY: HttpError =
     HttpError(StatusCode::SERVICE_UNAVAILABLE, "too many concurrent requests for this endpoint: try again\n");
 
 impl AdminEndpoints {
     /// Creates the endpoints.
-    pub fn new(
+    pub(super) fn new(
         authn: Arc<Authenticator>,
-        config: Arc<Config>,
+        reporter: Arc<Reporter>,
+        events: Arc<EventLog>,
         conn_stats: Option<Arc<ConnStats>>,
         slow_log: Arc<SlowLog>,
         local_health: HealthSource,
     ) -> Self {
         Self {
             authn,
-            config,
             conn_stats,
             slow_log,
             scan_pool: Pool::new(1, QUEUED_SCANS_MAX),
             local_health,
             health_slots: Semaphore::new(HEALTH_CHECKS_MAX),
+            render_slots: Semaphore::new(RENDERS_MAX),
+            reporter,
+            events,
+            findings: Findings::default(),
         }
     }
 
@@ -99,14 +114,16 @@ impl AdminEndpoints {
     pub fn matches(&self, request: &Request<Incoming>) -> bool {
         let path = request.uri().path();
         let is_known_path = [REPORT_PATH, PREFIXES_PATH, diagnosis::autopilot::PATH].contains(&path)
-            || [LOAD_PATH, MEMBER_PATH].contains(&path) && self.conn_stats.is_some();
-        is_known_path && request.method() == Method::GET
+            || [LOAD_PATH, MEMBER_PATH, EVENTS_PATH, FINDINGS_PATH, RENDER_PATH].contains(&path)
+                && self.conn_stats.is_some();
+        let method = if path == RENDER_PATH { Method::POST } else { Method::GET };
+        is_known_path && request.method() == method
     }
 
     /// Serves a request. `endpoints` applies the host check and the CORS policy.
     pub fn serve(self: &Arc<Self>, request: Request<Incoming>, endpoints: Arc<http::HttpEndpoints>) -> ResponseFuture {
         let this = self.clone();
-        let (parts, _) = request.into_parts();
+        let (parts, body) = request.into_parts();
         Box::pin(async move {
             if let Some(response) = endpoints.intercept(&parts) {
                 return response.map(Body::new);
@@ -117,6 +134,9 @@ impl AdminEndpoints {
                 REPORT_PATH => this.report(&credentials).await,
                 diagnosis::autopilot::PATH => this.autopilot(&credentials).await,
                 MEMBER_PATH => this.member(&credentials, parts.uri.query().unwrap_or_default()).await,
+                EVENTS_PATH => this.events(&credentials).await,
+                FINDINGS_PATH => this.findings(&credentials).await,
+                RENDER_PATH => this.render(&credentials, body).await,
                 LOAD_PATH => this.client_load(&credentials).await,
                 _ => this.prefixes(&credentials).await,
             };
@@ -134,20 +154,7 @@ impl AdminEndpoints {
     /// Returns the settings, disk space and recent warnings.
     async fn report(&self, credentials: &Credentials) -> Result<String, HttpError> {
         self.require_root(credentials).await?;
-        let leftovers = self.leftovers().await;
-        let spaces = self.authn.node().storage().disk_space.spaces();
-        let disks = spaces.iter().map(|(dir, space)| {
-            json!({ "directory": dir, "free_bytes": space.free_bytes, "total_bytes": space.total_bytes })
-        });
-        let report = json!({
-            "version": env!("CARGO_PKG_VERSION"),
-            "commit": help::commit(),
-            "settings": self.config.settings,
-            "disks": disks.collect::<Vec<_>>(),
-            "encryption_leftovers": leftovers,
-            "warnings": self.config.log.recent.lines(),
-        });
-        Ok(format!("{report:#}\n"))
+        Ok(format!("{:#}\n", self.reporter.report().await))
     }
 
     /// Returns the state of automatic repair to any user, as the Status RPC does for its data.
@@ -166,12 +173,29 @@ impl AdminEndpoints {
         Ok(format!("{health:#}\n"))
     }
 
-    /// Returns the paths that encryption does not cover, or `None` if they cannot be listed now.
-    async fn leftovers(&self) -> Option<Vec<String>> {
-        let node = self.authn.node().clone();
-        let listing = self.scan_pool.run(move || node.storage().leftovers());
-        let Ok(Ok(Ok(paths))) = tokio::time::timeout(LISTING_TIMEOUT, listing).await else { return None };
-        Some(paths.iter().map(|path| path.display().to_string()).collect())
+    /// Returns the recent events to any user. They name members, but no keys.
+    async fn events(&self, credentials: &Credentials) -> Result<String, HttpError> {
+        self.authn.require_user(credentials).await.map_err(|_| LOGIN_REQUIRED)?;
+        Ok(format!("{:#}\n", self.events.to_json()))
+    }
+
+    /// Returns the findings that `kelson explain` would show to this user.
+    async fn findings(&self, credentials: &Credentials) -> Result<String, HttpError> {
+        self.authn.require_user(credentials).await.map_err(|_| LOGIN_REQUIRED)?;
+        let _slot = self.health_slots.try_acquire().map_err(|_| BUSY)?;
+        // Unlike `require_root`, this check does not wait for a quorum to confirm a denial.
+        let caller = self.authn.identify(credentials).map_err(|_| LOGIN_REQUIRED)?;
+        let node = self.authn.node();
+        let is_root = !self.authn.is_enabled() || node.store().auth().load().check_root(caller.as_ref()).is_ok();
+        Ok(format!("{:#}\n", self.findings.to_json(node, &self.local_health, is_root).await))
+    }
+
+    /// Renders the values in the request for any user, because it reads nothing from the store.
+    async fn render(&self, credentials: &Credentials, body: Incoming) -> Result<String, HttpError> {
+        self.authn.require_user(credentials).await.map_err(|_| LOGIN_REQUIRED)?;
+        let _slot = self.render_slots.try_acquire().map_err(|_| BUSY)?;
+        let body = render::read_body(body).await.ok_or(BAD_VALUES)?;
+        self.scan_pool.run(move || render::respond(&body)).await.map_err(|_| BUSY)?.ok_or(BAD_VALUES)
     }
 
     /// Returns the busiest clients and the slowest calls.

@@ -4,12 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tonic::Code;
 
+use super::debug_report::Reporter;
 use super::grpc::maintenance::Maintenance;
 use super::grpc::peer::HealthSource;
 use super::http::{self, Probe};
+use crate::diagnosis::rules::MemberReport;
 use crate::metrics::Metrics;
 use crate::proto::peer::{HealthRequest, HealthResponse};
 use crate::raft::Node;
@@ -18,9 +22,12 @@ use crate::raft::transport::{CallError, Peer};
 /// Time for a member's readiness checks.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for a peer's response. The page waits four seconds.
-const PEER_TIMEOUT: Duration = Duration::from_secs(3);
+pub const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Prefixes of the series that the page shows.
-const SERIES: [&str; 6] = [
+const SERIES: [&str; 9] = [
+    "process_start_time_seconds",
+    "kelson_disk_free_bytes",
+    "kelson_disk_capacity_bytes",
     "kelson_build_info",
     "kelson_backup_",
     "kelson_encryption_",
@@ -32,8 +39,51 @@ const SERIES: [&str; 6] = [
 const SERIES_MAX: usize = 256;
 
 /// Returns the check of the local member.
-pub fn source(maintenance: Arc<Maintenance>, probe: Arc<dyn Probe>, metrics: Arc<Metrics>) -> HealthSource {
-    Arc::new(move || Box::pin(check(maintenance.clone(), probe.clone(), metrics.clone())))
+pub fn source(
+    maintenance: Arc<Maintenance>,
+    probe: Arc<dyn Probe>,
+    node: Arc<Node>,
+    reporter: Arc<Reporter>,
+) -> HealthSource {
+    Arc::new(move |request: HealthRequest| {
+        if request.wants_diagnostics {
+            diagnostics(maintenance.clone(), probe.clone(), node.clone(), reporter.clone()).boxed()
+        } else {
+            check(maintenance.clone(), probe.clone(), node.meter().metrics.clone()).boxed()
+        }
+    })
+}
+
+/// The content of `HealthResponse.diagnostics`: the data that `kelson explain` reads over HTTP.
+#[derive(Deserialize, Serialize)]
+pub struct Diagnostics {
+    /// `None` if the scrape timed out.
+    pub metrics: Option<String>,
+    pub report: MemberReport,
+    pub unix_millis: u64,
+}
+
+async fn diagnostics(
+    maintenance: Arc<Maintenance>,
+    probe: Arc<dyn Probe>,
+    node: Arc<Node>,
+    reporter: Arc<Reporter>,
+) -> HealthResponse {
+    let (mut report, scrape) =
+        tokio::join!(reporter.report(), tokio::time::timeout(CHECK_TIMEOUT, node.meter().metrics.scrape(false)));
+    // No rule reads the warnings, the comments or the series per gRPC method, which are most of the bytes.
+    report["warnings"] = Value::Null;
+    let is_needed = |line: &&str| !line.starts_with('#') && !line.starts_with("grpc_");
+    let metrics =
+        scrape.ok().map(|scrape| String::from_utf8_lossy(&scrape).split_inclusive('\n').filter(is_needed).collect());
+    let backup = probe.backup_status().unwrap_or_else(|reason| format!("backup failed: {reason}"));
+    let report = MemberReport { report, backup: probe.has_backups_enabled().then_some(backup) };
+    let diagnostics = Diagnostics { metrics, report, unix_millis: node.meter().clock.unix_millis() };
+    HealthResponse {
+        status: Some(maintenance.status()),
+        diagnostics: json!(diagnostics).to_string(),
+        ..Default::default()
+    }
 }
 
 async fn check(maintenance: Arc<Maintenance>, probe: Arc<dyn Probe>, metrics: Arc<Metrics>) -> HealthResponse {
@@ -55,6 +105,7 @@ async fn check(maintenance: Arc<Maintenance>, probe: Arc<dyn Probe>, metrics: Ar
             .unwrap_or_else(|_| Some("running, but its readiness check timed out".into()))
             .unwrap_or_default(),
         metrics: series.collect::<Vec<_>>().join("\n"),
+        diagnostics: String::new(),
     }
 }
 
@@ -62,7 +113,7 @@ async fn check(maintenance: Arc<Maintenance>, probe: Arc<dyn Probe>, metrics: Ar
 /// does not respond, and `metrics` also if its release has no `Health` call.
 pub async fn describe(node: &Node, local: &HealthSource, id: u64) -> Option<Value> {
     if id == node.status().member_id {
-        return Some(to_json(local().await));
+        return Some(to_json(local(HealthRequest::default()).await));
     }
     let peer = node.peers().get(id)?;
     Some(fetch(&peer).await.unwrap_or_else(
@@ -71,7 +122,8 @@ pub async fn describe(node: &Node, local: &HealthSource, id: u64) -> Option<Valu
 }
 
 async fn fetch(peer: &Peer) -> Result<Value, CallError> {
-    match peer.call_control(PEER_TIMEOUT, &HealthRequest { envelope: peer.envelope() }).await {
+    match peer.call_control(PEER_TIMEOUT, &HealthRequest { envelope: peer.envelope(), wants_diagnostics: false }).await
+    {
         // In every release, a confirmed member list proves that the peer serves linearizable reads.
         Err(CallError::Unknown(status)) if status.code() == Code::Unimplemented => {
             let list = peer.members(true, PEER_TIMEOUT).await?;

@@ -3,7 +3,10 @@
 //! service, and `gateway` translates JSON to gRPC.
 
 pub mod admin_endpoints;
+mod debug_report;
+mod events;
 pub mod faults;
+mod findings;
 #[cfg_attr(not(feature = "full"), path = "gateway/absent.rs")]
 pub mod gateway;
 pub mod grpc;
@@ -11,5 +14,6 @@ pub mod http;
 mod member_health;
 pub mod middleware;
 pub mod probe;
+mod render;
 pub mod router;
 pub mod services;

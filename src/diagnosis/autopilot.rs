@@ -45,6 +45,11 @@ pub struct Member {
 }
 
 impl Report {
+    /// Returns true if the cluster uses automatic repair or has a member to repair.
+    pub fn is_relevant(&self) -> bool {
+        self.enabled || !self.waiting_for.is_empty()
+    }
+
     /// Returns the member with this ID.
     pub fn member(&self, id: u64) -> Option<&Member> {
         let id = format!("{id:x}");

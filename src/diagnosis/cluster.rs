@@ -224,3 +224,21 @@ pub fn previous_sample<'a>(previous: &'a [Cluster], sample: &Sample) -> Option<&
     all.into_iter()
         .find(|earlier| earlier.member_id() == sample.member_id() && earlier.cluster_id() == sample.cluster_id())
 }
+
+/// Returns the bytes that count against the quota, and the quota (0 if unknown).
+pub fn quota_usage(sample: &Sample) -> (f64, f64) {
+    let status = &sample.status;
+    let quota = match status.db_size_quota {
+        0 => sample.metric("etcd_server_quota_backend_bytes"),
+        quota => quota as f64,
+    };
+    // etcd counts the size of its file, which does not shrink. kelson counts only the bytes in use.
+    let used = if is_etcd(sample) { status.db_size } else { status.db_size_in_use };
+    (used as f64, quota)
+}
+
+/// Returns true if the member is known to run etcd. A member without metrics may run kelson, whose
+/// files can exceed the quota while it still accepts writes.
+pub fn is_etcd(sample: &Sample) -> bool {
+    sample.metrics.is_ok() && !sample.is_kelson()
+}

@@ -70,7 +70,12 @@ impl DiskUsage {
 
     async fn measure_files(&self) {
         let (dirs, metrics) = (self.dirs.clone().lock_owned().await, self.storage.state.metrics.clone());
+        let disk_space = self.storage.disk_space.clone();
         let measure = move || {
+            if let Some((_, space)) = disk_space.spaces().into_iter().min_by_key(|(_, space)| space.free_bytes) {
+                metrics.disk.free_bytes.with_label_values::<&str>(&[]).set(space.free_bytes.cast_signed());
+                metrics.disk.capacity_bytes.with_label_values::<&str>(&[]).set(space.total_bytes.cast_signed());
+            }
             let (data_dir, wal_dir) = &*dirs;
             let Usage { state_bytes, snapshot_bytes, wal_bytes } = Usage::measure(data_dir, wal_dir.as_deref())?;
             metrics.disk.state_bytes.set(state_bytes.cast_signed());

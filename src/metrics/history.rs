@@ -25,7 +25,10 @@ type ReadFn = fn(&Metrics) -> f64;
 const RATES: [(&str, ReadFn); 11] = [
     ("puts_per_second", |metrics| metrics.mvcc.put.get() as f64),
     ("deletes_per_second", |metrics| metrics.mvcc.delete.get() as f64),
-    ("txns_per_second", |metrics| metrics.mvcc.txn.get() as f64),
+    // `etcd_mvcc_txn_total` omits transactions with one operation, such as those of Kubernetes.
+    ("txns_per_second", |metrics| {
+        metrics.server.apply_duration_seconds.for_op(Op::Txn).map(Histogram::get_sample_count).sum::<u64>() as f64
+    }),
     ("ranges_per_second", |metrics| metrics.mvcc.range.get() as f64),
     ("events_per_second", |metrics| metrics.mvcc.events.get() as f64),
     ("received_bytes_per_second", |metrics| metrics.network.client_received_bytes.get() as f64),
@@ -37,13 +40,16 @@ const RATES: [(&str, ReadFn); 11] = [
 ];
 
 /// Gauges, reported unchanged.
-const GAUGES: [(&str, ReadFn); 7] = [
+const GAUGES: [(&str, ReadFn); 8] = [
     ("keys", |metrics| metrics.mvcc.keys.get() as f64),
     ("watchers", |metrics| metrics.mvcc.watchers.get() as f64),
     ("slow_watchers", |metrics| metrics.mvcc.slow_watchers.get() as f64),
     ("leases", |metrics| metrics.lease.count.get() as f64),
     ("proposals_pending", |metrics| metrics.server.proposals_pending.get() as f64),
     ("db_bytes", |metrics| metrics.disk.state_bytes.get().max(metrics.mvcc.db_in_use_bytes.get()) as f64),
+    ("disk_bytes", |Metrics { disk, .. }| {
+        (disk.state_bytes.get() + disk.snapshot_bytes.get() + disk.wal_bytes.get()) as f64
+    }),
     ("memory_bytes", |metrics| metrics.process.resident_bytes()),
 ];
 
@@ -224,5 +230,19 @@ mod tests {
         assert_eq!(newest("apply_p99_seconds"), None, "nothing was applied");
         assert!(history.json_after(u64::MAX - 1).contains("\"keys\":[]"), "older samples are filtered out");
         assert!(size_of::<Sample>() * SAMPLES_MAX < 200_000);
+    }
+
+    #[test]
+    fn samples_include_the_wal_and_transactions_with_one_operation() {
+        let metrics = Metrics::new(&Config::for_test());
+        let history = History::default();
+        history.add(&metrics, &Clock::system());
+        metrics.server.apply_duration_seconds.observe(Op::Txn, true, Duration::ZERO);
+        metrics.disk.state_bytes.set(1);
+        metrics.disk.wal_bytes.set(20);
+        history.add(&metrics, &Clock::system());
+        let response: serde_json::Value = serde_json::from_str(&history.json_after(0)).unwrap();
+        assert_eq!(response["disk_bytes"][0], 21);
+        assert!(response["txns_per_second"][0].as_f64().unwrap() > 0.0);
     }
 }

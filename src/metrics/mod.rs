@@ -177,6 +177,8 @@ pub struct Disk {
     pub scrub_corruptions: IntCounter,
     pub checkpoint_failures: IntGauge,
     pub hung: IntGauge,
+    pub free_bytes: IntGaugeVec,
+    pub capacity_bytes: IntGaugeVec,
     pub encryption_info: IntGaugeVec,
     pub key_file_available: IntGaugeVec,
     pub kms_available: IntGaugeVec,
@@ -601,6 +603,16 @@ impl Disk {
             ),
             checkpoint_failures: registrar
                 .gauge("kelson_checkpoint_failures_total", "Failed attempts to update the on-disk index."),
+            free_bytes: registrar.gauge_vec(
+                "kelson_disk_free_bytes",
+                "Free space for the data directory or the WAL, whichever has less. Absent for a member in memory.",
+                &[],
+            ),
+            capacity_bytes: registrar.gauge_vec(
+                "kelson_disk_capacity_bytes",
+                "Size of the file system that kelson_disk_free_bytes describes.",
+                &[],
+            ),
             hung: registrar.gauge("kelson_disk_hung", "1 while a write to the WAL or the data files is overdue."),
         }
     }

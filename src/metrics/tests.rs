@@ -226,6 +226,8 @@ fn metrics_reference_is_up_to_date() {
     metrics.backup.set_healthy(true);
     metrics.disk.key_file_available.with_label_values::<&str>(&[]).set(1);
     metrics.disk.kms_available.with_label_values::<&str>(&[]).set(1);
+    metrics.disk.free_bytes.with_label_values::<&str>(&[]).set(1);
+    metrics.disk.capacity_bytes.with_label_values::<&str>(&[]).set(1);
     metrics.peers.peer(1, 2);
     metrics.prefixes.set([("/a", [1; 4])]);
     metrics.set_measure(crate::base::clock::Clock::system(), Vec::new);

@@ -75,6 +75,28 @@ async fn views_show_priorities_and_failure_tolerance() {
     common::until("the report", is_reported).await;
 }
 
+#[tokio::test]
+async fn top_and_the_status_page_report_reserves_and_an_outage() {
+    let directory = tempfile::tempdir().unwrap();
+    let member = |name| Member::new(directory.path(), name).with(&["--enable-ui".to_owned()]);
+    let mut members = [member("a"), member("b").with(&["--unsafe-no-fsync".to_owned()]), member("c")];
+    start_all(&mut members).await;
+    let endpoint = members[0].client_url.clone();
+    let top = || ask("top", &endpoint, &["--interval=100ms"]).0;
+    let shows = async |path: &str, text: &str| {
+        common::until(text, async || page(&endpoint, path).await.1.contains(text)).await;
+    };
+    shows("/metrics", "\nkelson_disk_free_bytes ").await;
+    shows("/debug/findings", "b runs with --unsafe-no-fsync").await;
+    shows("/debug/events", r#""down_since_unix_seconds": {}"#).await;
+    common::until("the reserves", async || top().contains("B\ntolerates 1 more failure\nlast base backup: none")).await;
+
+    members[2].kill();
+    shows("/debug/events", "Member c became unreachable").await;
+    shows("/debug/findings", "c is not responding").await;
+    common::until("no tolerance", async || top().contains("tolerates 0 more failures")).await;
+}
+
 /// Returns the sum of the members' `kelson_leader_timeouts_total`.
 async fn leader_timeouts(members: &[Member]) -> u64 {
     let mut sum = 0;

@@ -15,10 +15,17 @@ pub async fn page(endpoint: &str, path: &str) -> (String, String) {
 
 /// Like [`page`], with an auth token unless `token` is empty.
 async fn page_for(endpoint: &str, path: &str, token: &str) -> (String, String) {
+    send(endpoint, &format!("GET {path}"), token, "").await
+}
+
+async fn send(endpoint: &str, method_and_path: &str, token: &str, body: &str) -> (String, String) {
     let address = endpoint.strip_prefix("http://").unwrap();
     let mut socket = TcpStream::connect(address).await.unwrap();
     let token = if token.is_empty() { String::new() } else { format!("authorization: {token}\r\n") };
-    let request = format!("GET {path} HTTP/1.1\r\nhost: {address}\r\n{token}connection: close\r\n\r\n");
+    let request = format!(
+        "{method_and_path} HTTP/1.1\r\nhost: {address}\r\n{token}content-length: {}\r\nconnection: close\r\n\r\n{body}",
+        body.len()
+    );
     socket.write_all(request.as_bytes()).await.unwrap();
     let mut answer = Vec::new();
     socket.read_to_end(&mut answer).await.unwrap();
@@ -59,7 +66,7 @@ async fn status_page_is_self_contained_on_client_and_metrics_ports() {
             }
             at += 1;
         }
-        assert_eq!(files.len(), 8, "{files:?}");
+        assert_eq!(files.len(), 12, "{files:?}");
         assert_eq!(status(endpoint, "/ui/inter.woff2").await, 200);
         assert_eq!(status(endpoint, "/ui/none.js").await, 404);
     }
@@ -68,7 +75,9 @@ async fn status_page_is_self_contained_on_client_and_metrics_ports() {
 #[tokio::test]
 async fn status_page_requires_enable_ui() {
     let member = Member::start_with(Config::for_test()).await;
-    for path in ["/ui", "/ui/ui.js", "/ui/history", "/debug/load", "/debug/member?id=1"] {
+    for path in
+        ["/ui", "/ui/ui.js", "/ui/history", "/debug/load", "/debug/member?id=1", "/debug/events", "/debug/findings"]
+    {
         assert_eq!(status(&member.endpoint, path).await, 404, "{path}");
     }
 }
@@ -152,5 +161,25 @@ async fn endpoints_with_key_names_enforce_permissions() {
     for (token, code) in [("", 403), (&*alice, 403), (&*root, 200)] {
         let (head, _) = page_for(&member.endpoint, "/debug/load", token).await;
         assert!(head.starts_with(&format!("http/1.1 {code}")), "{head}");
+    }
+}
+
+#[tokio::test]
+async fn events_findings_and_rendering_need_a_login_and_settings_need_root() {
+    let settings = [("unsafe-no-fsync", "true".into())].into_iter().collect();
+    let member = Member::start_with(Config { enable_ui: true, settings, ..Config::for_test() }).await;
+    let [root, alice] = with_users(&member).await;
+    for request in ["GET /debug/events", "GET /debug/findings", "POST /debug/render"] {
+        assert!(send(&member.endpoint, request, "", "").await.0.starts_with("http/1.1 403"), "{request}");
+    }
+    for (token, is_root) in [(&root, true), (&alice, false)] {
+        let (head, body) = page_for(&member.endpoint, "/debug/findings", token).await;
+        assert!(head.starts_with("http/1.1 200") && body.contains("--unsafe-no-fsync") == is_root, "{head}{body}");
+    }
+    let render = async |body: &str| send(&member.endpoint, "POST /debug/render", &alice, body).await;
+    let rendered: Value = render(r#"{"previous":{"stored":"YQ=="},"value":{"text":"b"}}"#).await.1.parse().unwrap();
+    assert_eq!(rendered["diff"], "@@ -1 +1 @@\n-a\n+b\n");
+    for body in ["", "{}", r#"{"value":{"stored":"!"}}"#] {
+        assert!(render(body).await.0.starts_with("http/1.1 400"), "{body}");
     }
 }

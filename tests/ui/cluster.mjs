@@ -34,11 +34,14 @@ function field(number, content) {
   return Uint8Array.from([(number << 3) | 2, ...size, ...bytes]);
 }
 const message = (...fields) => Uint8Array.from(fields.flatMap((one) => [...one]));
+const stored = (kind, object) => base64Of(message(encode('k8s\0'), field(1, message(field(1, 'v1'), field(2, kind))), field(2, object)));
 
 /** A Pod as Kubernetes writes it. */
-export function pod(name) {
+export function pod(name, tag = '1.4') {
   const metadata = message(field(1, name), field(3, 'shop'), field(11, message(field(1, 'app'), field(2, 'web'))));
-  const spec = message(field(2, message(field(1, 'web'), field(2, 'registry.example/web:1.4'))), field(3, 'Always'), field(10, 'node-3'));
+  const spec = message(field(2, message(field(1, 'web'), field(2, `registry.example/web:${tag}`))), field(3, 'Always'), field(10, 'node-3'));
   const object = message(field(1, metadata), field(2, spec), field(3, field(1, 'Running')));
-  return base64Of(message(encode('k8s\0'), field(1, message(field(1, 'v1'), field(2, 'Pod'))), field(2, object)));
+  return stored('Pod', object);
 }
+
+export const secret = (password) => stored('Secret', field(2, message(field(1, 'password'), field(2, password))));

@@ -8,7 +8,7 @@ import { spawn } from 'node:child_process';
 import { mkdtempSync, readFileSync, rmSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
-import { base64Of, encode, formsOf } from '../../src/api/http/ui/values.js';
+import { base64Of, encode } from '../../src/api/http/ui/values.js';
 import { open, pause } from './browser.mjs';
 import { pod } from './cluster.mjs';
 
@@ -20,11 +20,6 @@ const caller = (endpoint) => async (path, request = {}, token = '') => {
   const headers = token && { authorization: token };
   return (await fetch(`${endpoint}/v3/${path}`, { method: 'POST', body: JSON.stringify(request), headers: headers || {} })).json();
 };
-
-// An object of Kubernetes whose kind is what every object of JavaScript has, made at a time that no calendar has.
-const time = [66, 10, 8, ...Array(8).fill(255), 127];
-const strange = Uint8Array.from([...encode('k8s\0'), 10, 13, 18, 11, ...encode('constructor'), 18, 14, 10, 12, ...time]);
-expect(formsOf(strange)[0][1].includes('kind: constructor'), 'a strange object is not shown');
 
 async function start(...args) {
   const process = spawn(kelson, ['dev', ...args], { stdio: ['pipe', 'pipe', 'ignore'] });

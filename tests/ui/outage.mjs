@@ -35,6 +35,11 @@ function readPage() {
     problems: pairs('.member', '.name', '.reason'),
     encryption: pairs('.member', '.name', '.encryption'),
     versions: pairs('.member', '.name', '.version'),
+    ids: pairs('.member', '.name', '.id'),
+    resources: pairs('.member', '.name', '.resources'),
+    tolerance: document.getElementById('tolerance')?.textContent,
+    findings: document.getElementById('findings')?.innerText,
+    events: document.getElementById('recent')?.innerText,
     roles: pairs('.member', '.name', '.role'),
     tiles: pairs('#facts > div', 'dt', 'dd'),
   };
@@ -56,11 +61,13 @@ const succeeds = (url, options) => until(() => fetch(url, options).then(({ ok })
 
 try {
   for (const url of urls) await succeeds(`${url}/readyz`);
-  await browser.resize([1280, 860]);
+  await browser.resize([1280, 1200]);
   await browser.tell('Page.navigate', { url: `${urls[0]}/ui` });
   await until(page, ({ banner }) => banner.startsWith('3 of 3'));
   await until(page, ({ versions }) => ['a', 'b', 'c'].every((name) => /^kelson \d+\.\d+\.\d+/.test(versions[name])));
   await until(page, ({ encryption }) => ['a', 'b', 'c'].every((name) => /^encrypted with key \w{16}$/.test(encryption[name])));
+  await until(page, ({ resources }) => ['a', 'b', 'c'].every((name) => /^up \d.* free on disk$/.test(resources[name])));
+  await until(page, ({ tolerance, findings }) => tolerance === 'Tolerates 1 more failure' && findings.includes('backups are not configured'));
 
   // The generated certificates last 365 days.
   for (const [days, expected] of [[340, /--peer-auto-tls expires in 24 d/], [366, /has expired/], [0, /^$/]]) {
@@ -73,7 +80,7 @@ try {
   members[2].kill('SIGSTOP');
   await refresh();
   const outage = await until(page, ({ banner }) => banner.startsWith('no leader'));
-  if (screenshot) writeFileSync(screenshot, await browser.picture());
+  assert.equal(outage.tolerance, 'No quorum');
   assert.equal(outage.problems.a, 'running, no leader');
   assert.match(outage.problems.b, /no response on its peer port/);
   assert.match(outage.problems.c, /no response/);
@@ -90,12 +97,18 @@ try {
   assert.equal(recovered.roles[recovered.tiles.Leader.split('\n')[0]], 'leader');
   assert.match(recovered.tiles.Alarms, /^NOSPACE/);
   await until(page, ({ tiles }) => tiles['Last backup']?.startsWith('none'));
+  assert.equal(recovered.tolerance, 'Tolerates 0 more failures');
+  await until(page, ({ resources }) => /^down since 20/.test(resources.b));
+  await until(page, ({ findings, ids }) => findings.includes(ids.b.replace('ID', 'member remove')));
+  await until(page, ({ events }) => /Alarm NOSPACE is active.*Member b became unreachable\s+\d+\s+20/s.test(events));
+  if (screenshot) writeFileSync(screenshot, await browser.picture());
 
   for (const member of members) member.kill('SIGKILL');
   await refresh();
   const stopped = await until(page, ({ banner }) => banner === 'no response');
   assert.deepEqual(stopped.problems, { a: 'no response', b: 'no response', c: 'no response' });
   assert.deepEqual(stopped.tiles, {});
+  await until(page, ({ findings }) => findings.startsWith('Not checked'));
   assert.deepEqual(scriptErrors, []);
   console.log('ok');
 } finally {

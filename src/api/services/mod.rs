@@ -17,6 +17,8 @@ use tonic::body::Body;
 use tonic_health::pb::health_server::HealthServer;
 
 use crate::api::admin_endpoints::AdminEndpoints;
+use crate::api::debug_report::Reporter;
+use crate::api::events::EventLog;
 use crate::api::gateway::Gateway;
 use crate::api::grpc::authn::Authenticator;
 use crate::api::grpc::limits::request_budget::RequestBudget;
@@ -151,13 +153,17 @@ impl Services {
         if let Some(exporter) = exporter {
             tasks.push(task::spawn_on(raft, async move { match exporter.run().await {} }));
         }
+        let events = Arc::new(EventLog::default());
         if config.enable_ui {
+            let recording = events.clone().run(node.clone());
+            tasks.push(task::spawn_on(raft, async move { match recording.await {} }));
             let node = node.clone();
             tasks.push(task::spawn_on(raft, async move { match probe::record_history(node).await {} }));
         }
         probe::register_gauges(metrics, node, hub);
         let probe = Arc::new(probe::NodeProbe::new(node.clone(), backups));
-        let local_health = member_health::source(maintenance, probe.clone(), metrics.clone());
+        let reporter = Arc::new(Reporter::new(node.clone(), config.clone()));
+        let local_health = member_health::source(maintenance, probe.clone(), node.clone(), reporter.clone());
         let peer = grpc::peer::PeerService::new(node.clone(), lessor.clone()).with_health(local_health.clone());
         // Halved because peers are charged only for partial messages, which also get the unused
         // share of complete ones.
@@ -173,7 +179,14 @@ impl Services {
             client_http: probe::ClientHandler {
                 endpoints: client_http,
                 gateway,
-                admin: Arc::new(AdminEndpoints::new(shared_access, config.clone(), conn_stats, slow_log, local_health)),
+                admin: Arc::new(AdminEndpoints::new(
+                    shared_access,
+                    reporter,
+                    events,
+                    conn_stats,
+                    slow_log,
+                    local_health,
+                )),
             },
             metrics_http: Arc::new(http::HttpEndpoints::for_metrics(config, probe.clone(), metrics.clone())),
             probe: probe.clone(),

@@ -5,9 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::cluster::{Cluster, MemberStatus, NO_LEADER_ADVICE, Sample, WRONG_MEMBER, previous_sample};
+use super::cluster::{
+    Cluster, MemberStatus, NO_LEADER_ADVICE, Sample, WRONG_MEMBER, is_etcd, previous_sample, quota_usage,
+};
 use super::encryption;
 use crate::base::clock::Clock;
 use crate::base::printable::{MESSAGE_CHARS_MAX, format_millis, plural, printable, shell_quote};
@@ -40,7 +43,7 @@ impl fmt::Display for Finding {
 }
 
 /// The responses of a member's optional HTTP endpoints.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub struct MemberReport {
     /// The settings, disks and warnings from `/debug/report`; null if unavailable.
     pub report: Value,
@@ -364,24 +367,6 @@ fn nospace_advice(alarmed: &MemberStatus, reports: &BTreeMap<String, MemberRepor
         }
         (true, true) | (false, false) => NOSPACE_ADVICE,
     }
-}
-
-/// Returns the bytes that count against the quota, and the quota (0 if unknown).
-fn quota_usage(sample: &Sample) -> (f64, f64) {
-    let status = &sample.status;
-    let quota = match status.db_size_quota {
-        0 => sample.metric("etcd_server_quota_backend_bytes"),
-        quota => quota as f64,
-    };
-    // etcd counts the size of its file, which does not shrink. kelson counts only the bytes in use.
-    let used = if is_etcd(sample) { status.db_size } else { status.db_size_in_use };
-    (used as f64, quota)
-}
-
-/// Returns true if the member is known to run etcd. A member without metrics may run kelson, whose
-/// files can exceed the quota while it still accepts writes.
-fn is_etcd(sample: &Sample) -> bool {
-    sample.metrics.is_ok() && !sample.is_kelson()
 }
 
 fn check_versions(cluster: &Cluster, findings: &mut Findings) {

@@ -1,9 +1,8 @@
 //! Tests of the diagnostic rules on made-up clusters.
 
-use crate::proto::etcdserverpb::{Member, ResponseHeader, StatusResponse};
-
 use super::*;
 use crate::diagnosis::scrape::Scrape;
+use crate::proto::etcdserverpb::{Member, ResponseHeader, StatusResponse};
 
 /// Returns a healthy member of a cluster whose leader is member 1.
 fn member(id: u64, metrics: &str) -> MemberStatus {

@@ -73,7 +73,7 @@ pub struct PeerService {
 }
 
 /// Checks the local member for `Health`.
-pub type HealthSource = Arc<dyn Fn() -> BoxFuture<'static, peer::HealthResponse> + Send + Sync>;
+pub type HealthSource = Arc<dyn Fn(peer::HealthRequest) -> BoxFuture<'static, peer::HealthResponse> + Send + Sync>;
 
 /// Response stream of `Fetch`.
 pub type SnapshotStream = Pin<Box<dyn Stream<Item = Result<peer::SnapshotRequest, Status>> + Send>>;
@@ -480,7 +480,7 @@ service_impl!(
         ) -> Result<Response<peer::HealthResponse>, Status> {
             self.admit(request.get_ref().envelope.as_ref(), request.get_ref()).await?;
             let check = self.health.as_ref().ok_or_else(|| Status::unimplemented("Health"))?;
-            Ok(Response::new(check().await))
+            Ok(Response::new(check(request.into_inner()).await))
         }
 
         async fn hash_kv(&self, request: Request<peer::HashKvRequest>) -> Result<Response<pb::HashKvResponse>, Status> {

@@ -63,9 +63,9 @@ export async function ask(path, request = {}, options = {}) {
 }
 
 /** A page of the member that is looked at, as JSON. */
-export async function page(path) {
+export async function page(path, options = {}) {
   const used = sessionStorage.getItem('token');
-  const response = await fetched(`${home}${path}`);
+  const response = await fetched(`${home}${path}`, options);
   if (response.ok) return response.json();
   const text = (await response.text()).trim();
   if (response.status !== 403) throw new Refusal(text, response.status);
@@ -154,5 +154,6 @@ at('login').addEventListener('submit', async (event) => {
 
 at('who').addEventListener('click', () => {
   offerLogin('You have logged out.');
+  dispatchEvent(new Event('logout'));
   again();
 });

@@ -1,11 +1,12 @@
 // Keys: what they take by prefix, what they hold and held, how they change, and which leases they hang on.
 
-import { ask, at, complain, fetched, here, page, Refusal, refusalOf } from './ask.js';
+import { ask, at, complain, here, page, Refusal } from './ask.js';
+import { show } from './detail.js';
 import { bytes, count, make, mapIn, rowsIn, shorten } from './plots.js';
-import { base64Of, bytesOf, encode, endOf, formsOf, nameOf } from './values.js';
+import { deletionsIn, watchResponses } from './replay.js';
+import { base64Of, bytesOf, encode, endOf, formsOf, leaseId, mayBeKubernetes, nameOf } from './values.js';
 
 const KEYS_MAX = 100;
-const REVISIONS_MAX = 20;
 const EVENTS_MAX = 200;
 const LEASES_MAX = 50;
 const ROWS_MAX = 50;
@@ -55,8 +56,8 @@ function goTo(text) {
   else location.hash = hash;
 }
 
-/** How often keys were listed, and one was shown. An answer is for the last question; those before it may come later. */
-let [lists, shows] = [0, 0];
+/** How often keys were listed. An answer is for the last question; those before it may come later. */
+let lists = 0;
 
 /** Lists keys from the beginning of the prefix, or goes on behind `after`. */
 export async function list(after = null, typed = at('prefix').value) {
@@ -71,16 +72,11 @@ export async function list(after = null, typed = at('prefix').value) {
       const name = nameOf(key);
       // What they have in common is no news.
       const common = name.startsWith(typed) ? typed.length : 0;
-      const button = make('button', { type: 'button' }, make('span', {}, shorten(name.slice(0, common), 48)), shorten(name.slice(common)));
-      button.addEventListener('click', () => {
-        for (const other of at('list').querySelectorAll('[aria-current]')) other.removeAttribute('aria-current');
-        button.setAttribute('aria-current', 'true');
-        show(key);
-      });
-      return make('li', {}, button);
+      return keyEntry(key, 0n, make('span', {}, shorten(name.slice(0, common), 48)), shorten(name.slice(common)));
     });
     if (after) at('list').append(...entries);
     else at('list').replaceChildren(...entries);
+    if (!after && !keys.length && typed) at('list').append(keyEntry(encode(typed), 0n, 'No keys. Look for a deleted key with this name'));
     if (!after) at('count').textContent = Number(answer.count ?? 0).toLocaleString('en');
     at('more').hidden = !answer.more;
     at('more').onclick = () => list(keys.at(-1), typed);
@@ -91,87 +87,33 @@ export async function list(after = null, typed = at('prefix').value) {
   }
 }
 
-/** A key's newest value, and the revisions before it as far as they are kept. */
-async function show(key) {
-  const place = at('detail');
-  const title = make('h2', { tabIndex: 0 }, nameOf(key));
-  const own = ++shows;
+/** Lists the latest deletions under the prefix. */
+async function listDeleted() {
+  const own = ++lists;
+  const tell = (text) => make('li', { className: 'quiet' }, text);
+  at('list').replaceChildren(tell('Searching the history…'));
+  at('count').textContent = '';
+  at('more').hidden = true;
   try {
-    const revisions = await revisionsOf(key, 0);
-    if (own !== shows) return;
-    if (!revisions.found.length) throw new Refusal('This key no longer exists.');
-    const [facts, forms, value] = [make('p', { className: 'quiet' }), make('div', { className: 'buttons' }), make('pre', { tabIndex: 0 })];
-    const choice = make('select', { 'aria-label': 'Revision' });
-    let form = null;
-    const showRevision = () => {
-      const kv = revisions.found[choice.selectedIndex];
-      const content = bytesOf(kv.value);
-      const lease = kv.lease && kv.lease !== '0' ? ` · lease ${hexOf(kv.lease)}` : '';
-      facts.textContent = `version ${kv.version} · created at revision ${kv.create_revision} · ${bytes(content.length)}${lease}`;
-      const all = formsOf(content);
-      const shown = all.find(([name]) => name === form) ?? all[0];
-      value.textContent = shown[1];
-      forms.replaceChildren(choice, ...all.map(([name]) => {
-        const button = make('button', { type: 'button', 'aria-pressed': String(name === shown[0]) }, name);
-        button.addEventListener('click', () => {
-          form = name;
-          showRevision();
-        });
-        return button;
-      }));
-    };
-    const fill = () => {
-      const chosen = Math.max(0, choice.selectedIndex);
-      choice.replaceChildren(...revisions.found.map(({ mod_revision: revision }, at) => make('option', {}, `revision ${revision}${at ? '' : ' (latest)'}`)));
-      choice.selectedIndex = chosen;
-    };
-    const end = make('p', { className: 'quiet' });
-    const older = make('button', { type: 'button' }, 'Older revisions');
-    const showEnd = () => {
-      end.textContent = revisions.end ?? '';
-      older.hidden = revisions.end !== null;
-    };
-    older.addEventListener('click', async () => {
-      try {
-        const more = await revisionsOf(key, Number(revisions.found.at(-1).mod_revision) - 1);
-        revisions.found.push(...more.found);
-        revisions.end = more.end;
-        fill();
-        showEnd();
-      } catch (error) {
-        end.textContent = error.message;
-      }
-    });
-    choice.addEventListener('change', showRevision);
-    fill();
-    showRevision();
-    showEnd();
-    place.replaceChildren(title, facts, forms, value, end, older);
+    const { latest, total, compacted } = await deletionsIn(rangeOf(prefix()), KEYS_MAX);
+    if (own !== lists) return;
+    at('count').textContent = `deletions: ${total > latest.length ? `the latest ${latest.length} of ` : ''}${count(total)}`;
+    at('list').replaceChildren(...latest.map(({ key, mod_revision: revision }) =>
+      keyEntry(bytesOf(key), BigInt(revision), shorten(nameOf(bytesOf(key))), make('span', {}, ` at revision ${revision}`))));
+    if (compacted) at('list').append(tell(`Deletions before revision ${compacted} have been compacted.`));
   } catch (error) {
-    if (own !== shows) return;
-    place.replaceChildren(title, make('p', { className: 'quiet' }, error.message));
+    if (own === lists) at('list').replaceChildren(tell(error.message));
   }
-  if (matchMedia('(max-width: 760px)').matches) place.scrollIntoView({ block: 'start' });
 }
 
-/** Up to `REVISIONS_MAX` states of a key from a revision back, the newest first, and why there are no more. */
-async function revisionsOf(key, revision) {
-  const found = [];
-  while (found.length < REVISIONS_MAX) {
-    let answer;
-    try {
-      answer = await ask('kv/range', { key: base64Of(key), revision: String(revision) });
-    } catch (error) {
-      if (!/compacted/.test(error.message)) throw error;
-      return { found, end: 'Older revisions have been compacted.' };
-    }
-    const kv = answer.kvs?.[0];
-    if (!kv) return { found, end: found.length ? 'No older revisions.' : 'Key not found.' };
-    found.push(kv);
-    if (kv.version === '1') return { found, end: `The key was created at revision ${kv.create_revision}.` };
-    revision = Number(kv.mod_revision) - 1;
-  }
-  return { found, end: null };
+function keyEntry(key, revision, ...label) {
+  const button = make('button', { type: 'button' }, ...label);
+  button.addEventListener('click', () => {
+    for (const other of at('list').querySelectorAll('[aria-current]')) other.removeAttribute('aria-current');
+    button.setAttribute('aria-current', 'true');
+    show(key, revision);
+  });
+  return make('li', {}, button);
 }
 
 // ---- Changes as they happen. ----
@@ -199,24 +141,14 @@ async function watch() {
     waiting = [];
   }, 250);
   try {
-    const body = JSON.stringify({ create_request: rangeOf(prefix()) });
-    const response = await fetched(`${here()}/v3/watch`, { method: 'POST', body, signal: abort.signal });
-    let rest = '';
-    for await (const text of textsOf(response.body)) {
-      const lines = (rest + text).split('\n');
-      rest = lines.pop();
-      for (const line of lines.filter(Boolean)) {
-        const { result, error } = JSON.parse(line);
-        if (error) throw refusalOf(error, sessionStorage.getItem('token'));
-        if (result.canceled) throw new Refusal(result.cancel_reason || 'The member cancelled the watch.');
-        waiting.push(...(result.events ?? []));
-        if (waiting.length > EVENTS_MAX * 2) {
-          seen += waiting.length - EVENTS_MAX;
-          waiting = waiting.slice(-EVENTS_MAX);
-        }
+    for await (const result of watchResponses([{ create_request: rangeOf(prefix()) }], abort.signal)) {
+      if (result.canceled) throw new Refusal('The watch fell behind a compaction.');
+      waiting = waiting.concat(result.events ?? []);
+      if (waiting.length > EVENTS_MAX * 2) {
+        seen += waiting.length - EVENTS_MAX;
+        waiting = waiting.slice(-EVENTS_MAX);
       }
     }
-    throw new Refusal('The watch stream was closed.');
   } catch (error) {
     if (!abort.signal.aborted) at('watched').textContent = error.message;
   } finally {
@@ -230,11 +162,6 @@ async function watch() {
   }
 }
 
-async function* textsOf(stream) {
-  const reader = stream.pipeThrough(new TextDecoderStream()).getReader();
-  for (let read = await reader.read(); !read.done; read = await reader.read()) yield read.value;
-}
-
 function entryOf({ type, kv }) {
   const key = bytesOf(kv.key);
   const isDelete = type === 'DELETE';
@@ -243,12 +170,19 @@ function entryOf({ type, kv }) {
     event.preventDefault();
     show(key);
   });
-  const preview = isDelete ? '' : formsOf(bytesOf(kv.value).subarray(0, 400))[0][1].replace(/\s+/g, ' ').slice(0, 200);
+  const value = bytesOf(kv.value);
+  const preview = mayBeKubernetes(value) ? `Kubernetes object, ${bytes(value.length)}` : formsOf(value.subarray(0, 400))[0][1].replace(/\s+/g, ' ').slice(0, 200);
   return make('li', {}, make('span', { className: 'quiet' }, kv.mod_revision), make('span', { className: isDelete ? 'delete' : '' }, isDelete ? 'delete' : 'put'),
     make('span', {}, name), make('span', { className: 'quiet' }, preview));
 }
 
 export const endWatch = () => watching?.abort();
+addEventListener('logout', () => {
+  lists++;
+  endWatch();
+  for (const id of ['list', 'count', 'changes', 'prefixes']) at(id).replaceChildren();
+});
+at('deleted').addEventListener('click', listDeleted);
 at('live').addEventListener('click', () => {
   if (watching) endWatch();
   else watch();
@@ -267,8 +201,6 @@ at('search').addEventListener('submit', (event) => {
 
 // ---- Leases. ----
 
-const hexOf = (id) => BigInt.asUintN(64, BigInt(id)).toString(16);
-
 export async function lookAtLeases() {
   try {
     const leases = (await ask('lease/leases')).leases ?? [];
@@ -277,7 +209,7 @@ export async function lookAtLeases() {
     rowsIn(at('granted'), ['keys', 'ID', 'TTL', 'remaining'], shown.map(({ ID, TTL, grantedTTL, keys }) => {
       const names = (keys ?? []).slice(0, 5).map((key) => shorten(nameOf(bytesOf(key)), 48)).join(', ');
       const more = (keys ?? []).length > 5 ? ` and ${keys.length - 5} more` : '';
-      return [names + more || 'none', hexOf(ID), `${grantedTTL ?? 0} s`, Number(TTL ?? 0) < 0 ? 'expired' : `${TTL ?? 0} s`];
+      return [names + more || 'none', leaseId(ID), `${grantedTTL ?? 0} s`, Number(TTL ?? 0) < 0 ? 'expired' : `${TTL ?? 0} s`];
     }), 'No leases.');
   } catch (error) {
     at('leased').textContent = '';

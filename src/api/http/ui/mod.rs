@@ -14,7 +14,7 @@ use crate::metrics::History;
 const STYLE: &str = include_str!("ui.css");
 
 /// Scripts, loaded after the first paint.
-const SCRIPTS: [(&str, &str); 7] = [
+const SCRIPTS: [(&str, &str); 11] = [
     ("/ui/ui.js", include_str!("ui.js")),
     ("/ui/ask.js", include_str!("ask.js")),
     ("/ui/status.js", include_str!("status.js")),
@@ -22,6 +22,10 @@ const SCRIPTS: [(&str, &str); 7] = [
     ("/ui/faults.js", include_str!("faults.js")),
     ("/ui/plots.js", include_str!("plots.js")),
     ("/ui/values.js", include_str!("values.js")),
+    ("/ui/detail.js", include_str!("detail.js")),
+    ("/ui/overview.js", include_str!("overview.js")),
+    ("/ui/replay.js", include_str!("replay.js")),
+    ("/ui/undo.js", include_str!("undo.js")),
 ];
 
 /// Fallback for systems without a suitable UI font. Its license is in the same directory.

@@ -62,6 +62,9 @@ export function age(inSeconds) {
   return `${Math.max(0, Math.floor(inSeconds / size))} ${unit}`;
 }
 
+/** Formats a Unix time in UTC, as the commands accept it. */
+export const timestamp = (unixSeconds) => new Date(Math.floor(unixSeconds) * 1000).toISOString().replace('.000', '');
+
 // ---- Lines. ----
 
 const PLOTS = [
@@ -72,7 +75,7 @@ const PLOTS = [
   ['Apply latency', seconds, { p50: 'apply_p50_seconds', p99: 'apply_p99_seconds' }],
   ['Traffic', bytesPerSecond, { 'from clients': 'received_bytes_per_second', 'to clients': 'sent_bytes_per_second', 'to WAL': 'log_bytes_per_second' }],
   ['CPU (% of one core)', percent, { used: 'cpu_cores' }],
-  ['Memory and disk', bytes, { memory: 'memory_bytes', 'files on disk': 'db_bytes' }],
+  ['Memory and disk', bytes, { memory: 'memory_bytes', 'files on disk': 'disk_bytes' }],
   ['Watchers and leases', count, { watchers: 'watchers', 'slow watchers': 'slow_watchers', leases: 'leases' }],
 ];
 

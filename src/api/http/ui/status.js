@@ -2,6 +2,7 @@
 
 import { again, ask, at, complain, fetched, here, isElsewhere, lookFrom, page } from './ask.js';
 import { buttonsFor, states, whenFaultsChange } from './faults.js';
+import { downSince } from './overview.js';
 import { age, bytes, count, make, plotsIn, rowsIn, seconds, shorten } from './plots.js';
 
 const SAMPLES_MAX = 360;
@@ -224,13 +225,34 @@ function findAutopilot() {
 
 const autopilotEntry = (ID) => known.autopilot?.members.find(({ id }) => id === BigInt(ID).toString(16));
 
+/** The number of further voters that can fail, which is negative without a quorum. */
+function failureTolerance() {
+  if (known.autopilot) return known.autopilot.has_quorum ? known.autopilot.failure_tolerance : -1;
+  const voters = known.members.filter(({ isLearner }) => !isLearner);
+  const spare = voters.filter(({ trouble }) => !trouble).length - Math.floor(voters.length / 2) - 1;
+  // A leader steps down without a quorum, so it proves one even if too few members are ready.
+  return known.leader ? Math.max(spare, 0) : -1;
+}
+
+/** The client URL of the member that is shown, for commands. */
+export const advertisedUrl = () => known.members.find(({ isHere }) => isHere)?.clientURLs?.[0];
+
+/** A member's uptime and free disk space, or the start of its outage. */
+function resourcesOf(member) {
+  if (!member.status) return downSince(BigInt(member.ID).toString(16)) ?? '';
+  const [started, free, capacity] = ['process_start_time_seconds', 'kelson_disk_free_bytes', 'kelson_disk_capacity_bytes'].map((name) => metricOf(member, name));
+  return [started && `up ${age(Date.now() / 1000 - started)}`, capacity && `${bytes(free)} of ${bytes(capacity)} free on disk`].filter(Boolean).join(' · ');
+}
+
 function showAutopilot() {
   const report = known.autopilot;
-  at('autopilot').hidden = !report;
+  const failures = failureTolerance();
+  at('autopilot').hidden = !known.members.some(({ status }) => status);
+  at('autopilot').classList.toggle('bad', failures < 0);
+  at('tolerance').textContent = failures < 0 ? 'No quorum' : `Tolerates ${failures} more ${failures === 1 ? 'failure' : 'failures'}`;
+  at('spares').hidden = !report;
+  at('pending').hidden = !report;
   if (!report) return;
-  at('autopilot').classList.toggle('bad', !report.has_quorum);
-  const failures = report.failure_tolerance;
-  at('tolerance').textContent = report.has_quorum ? `Tolerates ${failures} more ${failures === 1 ? 'failure' : 'failures'}` : 'No quorum';
   const spares = report.members.filter(({ role }) => role === 'spare').map(({ id, name, reachable }) => `${name || id}${reachable ? '' : ' (unreachable)'}`);
   at('spares').textContent = `Spares: ${spares.join(', ') || 'none'}`;
   const pending = [...report.waiting_for, ...report.awaiting_upgrade];
@@ -258,11 +280,13 @@ function cardOf(member) {
   const card = {
     name: make('button', { type: 'button', className: 'name', title: 'Show metrics for this member', onclick: () => select(card.member) }),
     role: make('span'), where: make('p', { className: 'quiet' }), facts: make('p'), reason: make('p', { className: 'reason' }),
+    resources: make('p', { className: 'resources' }),
     version: make('p', { className: 'quiet version' }),
     encryption: make('p', { className: 'quiet encryption' }), buttons: make('div', { className: 'buttons' }), offered: '',
   };
   const line = make('div', { className: 'line' }, make('span', { className: 'dot', 'aria-hidden': 'true' }), card.name, card.role);
-  card.place = make('article', {}, line, card.where, card.facts, card.version, card.encryption, card.reason, card.buttons);
+  const id = make('p', { className: 'quiet id' }, `ID ${BigInt(member.ID).toString(16)}`);
+  card.place = make('article', {}, line, card.where, id, card.facts, card.resources, card.version, card.encryption, card.reason, card.buttons);
   cards.set(member.ID, card);
   return card;
 }
@@ -285,6 +309,7 @@ function showMembers() {
     const warnings = [...expiryWarnings(member), ...uncovered];
     card.encryption.textContent = encryption;
     card.version.textContent = versionOf(member);
+    card.resources.textContent = resourcesOf(member);
     card.member = member;
     card.place.className = `panel member ${trouble === NO_LEADER ? 'slow' : trouble ? 'bad' : lag > 1000 || status?.errors?.length || warnings.length ? 'slow' : ''} ${isHere && sorted.length > 1 ? 'shown' : ''}`;
     card.name.textContent = member.name || 'not started';
@@ -376,6 +401,8 @@ export async function lookAtHistory() {
   // Another member's, by now.
   if (member !== here()) return;
   const { unix_seconds: times, interval_seconds: _, samples_max: __, ...figures } = answer;
+  // Members of 0.2.0 and earlier lack this series.
+  figures.disk_bytes ??= times.map(() => null);
   const joined = (before, after) => [...(before ?? []), ...after].slice(-SAMPLES_MAX);
   known.history = {
     times: joined(known.history?.times, times),

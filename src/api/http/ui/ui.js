@@ -3,6 +3,7 @@
 import { again, at, every, here, isElsewhere, showUser, turn } from './ask.js';
 import { lookAtFaults } from './faults.js';
 import { endWatch, list, lookAtLeases, lookAtPrefixes } from './keys.js';
+import { refreshEvents, refreshFindings } from './overview.js';
 import { lookAtHistory, lookAtLoad, lookAtMembers, lookAtMemory } from './status.js';
 
 const VIEWS = ['status', 'keys', 'leases'];
@@ -53,6 +54,8 @@ addEventListener('keydown', (event) => {
 await lookAtFaults();
 every(500, null, lookAtFaults);
 every(5000, null, lookAtMembers);
+every(5000, 'status', refreshEvents);
+every(10000, 'status', refreshFindings);
 every(10000, 'status', lookAtHistory);
 every(5000, 'status', lookAtLoad);
 every(30000, 'status', lookAtMemory);

@@ -116,7 +116,7 @@ impl Poller {
                 && response.status().is_success()
                 && let Ok(report) = serde_json::from_slice::<autopilot::Report>(response.body())
             {
-                return (report.enabled || !report.waiting_for.is_empty()).then_some(report);
+                return report.is_relevant().then_some(report);
             }
         }
         None

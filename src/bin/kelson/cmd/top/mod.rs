@@ -1,6 +1,8 @@
 //! `kelson top`: a live view with one table per cluster, redrawn every few seconds. The data comes
 //! from `cluster_status`.
 
+mod capacity;
+
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal};
 use std::time::Duration;
@@ -24,8 +26,8 @@ pub const TOP: Command = Command {
     usage: "[address ...]",
     short: "Shows members, load, latencies and busy keys of one or more clusters, live",
     long: "Shows a live view of one or more clusters: alarms, and each member's role, size, apply lag, puts
-and reads per second, watchers, p99 fsync and apply latency, CPU and memory. For kelson clusters it
-also shows the most written key prefixes.
+and reads per second, watchers, p99 fsync and apply latency, CPU, memory, ID, uptime and quota use.
+For kelson clusters it also shows free disk space, backup age and the most written key prefixes.
 
 One endpoint per cluster is enough, and each cluster gets its own table. Press q to quit. If the
 output is not a terminal, a single frame is printed. With --write-out json (-w json), one sample of
@@ -88,7 +90,7 @@ async fn top(matches: Matches) -> Result<(), ExitError> {
     let mut quit = Box::pin(terminal::quit_requested());
     let mut output = render_frame(&previous, &[], terminal::output_width());
     loop {
-        print(terminal::fit(&output, terminal::size()))?;
+        print(terminal::fit(&format!("Press q to quit.\n{output}"), terminal::size()))?;
         tokio::select! {
             () = sleep(interval) => {}
             () = &mut quit => return Ok(()),
@@ -143,7 +145,7 @@ pub fn render_frame(current: &[Cluster], previous: &[Cluster], width: usize) -> 
         let prefixes = render_prefixes(cluster, previous, width);
         let prefixes = if prefixes.is_empty() { prefixes } else { format!("\n{prefixes}") };
         let pending = cluster.autopilot.as_ref().map(|report| render_pending(report, width)).unwrap_or_default();
-        format!("{}{pending}{prefixes}", render_cluster(cluster, previous, width))
+        format!("{}{}{pending}{prefixes}", render_cluster(cluster, previous, width), capacity::render(cluster, width))
     };
     current.iter().map(section).collect::<Vec<_>>().join("\n")
 }
@@ -202,8 +204,7 @@ pub fn render_cluster(cluster: &Cluster, previous: &[Cluster], width: usize) -> 
 fn redundancy(report: &Report) -> String {
     let tolerance = match report.failure_tolerance {
         _ if !report.has_quorum => "no quorum".to_owned(),
-        1 => "tolerates 1 more failure".to_owned(),
-        count => format!("tolerates {count} more failures"),
+        count => capacity::describe_tolerance(count),
     };
     let (mut spares, mut priorities) = (Vec::new(), Vec::new());
     for member in &report.members {
@@ -330,7 +331,7 @@ mod tests {
         let member = Member { id: 7, name: text.clone(), ..Default::default() };
         clusters[0].members.push(MemberStatus { member, endpoint: String::new(), sample: Err(text) });
         let output = render_frame(&clusters, &[], usize::MAX);
-        assert_eq!(output.matches(r"\x1b[2J\u{9b}\u{202e}x").count(), 6, "{output}");
+        assert_eq!(output.matches(r"\x1b[2J\u{9b}\u{202e}x").count(), 7, "{output}");
         assert!(!output.contains('\x1b') && output.lines().all(|line| line.chars().count() < 700), "{output}");
     }
 

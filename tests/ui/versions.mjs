@@ -1,0 +1,147 @@
+// Checks in headless Chromium the status page's view of a key: Kubernetes objects, masked Secrets, diffs,
+// deleted keys, and the suggested undo command, which it runs in a shell.
+//
+//   node tests/ui/versions.mjs target/debug/kelson [screenshot.png]
+
+import assert from 'node:assert/strict';
+import { execFileSync, spawn } from 'node:child_process';
+import { once } from 'node:events';
+import { mkdtempSync, rmSync, writeFileSync } from 'node:fs';
+import { tmpdir } from 'node:os';
+import { join, resolve } from 'node:path';
+import { open } from './browser.mjs';
+import { pod, secret } from './cluster.mjs';
+
+const [kelson = 'target/debug/kelson', screenshot] = process.argv.slice(2);
+/** Each wait takes up to ten seconds. */
+const WAITS_MAX = 6;
+
+const member = spawn(kelson, ['dev'], { stdio: ['pipe', 'pipe', 'ignore'] });
+const { endpoint } = JSON.parse((await once(member.stdout, 'data'))[0]);
+const directory = mkdtempSync(join(tmpdir(), 'kelson-ui-'));
+const scriptErrors = [];
+const browser = await open(scriptErrors);
+
+const base64 = (text) => Buffer.from(text, 'latin1').toString('base64');
+async function call(path, request) {
+  const response = await fetch(`${endpoint}/v3/${path}`, { method: 'POST', body: JSON.stringify(request) });
+  assert(response.ok, path);
+  return response.json();
+}
+const put = (key, value) => call('kv/put', { key: base64(key), value });
+const remove = (key) => call('kv/deleterange', { key: base64(key) });
+
+const textOf = (selector) => browser.evaluate(`document.querySelector('${selector}').textContent`);
+async function until(expression) {
+  for (let wait = 1; !(await browser.holds(expression)); wait++) assert(wait < WAITS_MAX, `${expression}: ${await textOf('#keys')} ${scriptErrors}`);
+}
+const matches = (selector, pattern) => until(`${pattern}.test(document.querySelector('${selector}')?.textContent ?? '')`);
+async function click(selector) {
+  await matches(selector, /./);
+  await browser.evaluate(`document.querySelector('${selector}').click()`);
+}
+const compareWith = (index) => browser.evaluate(`{
+  const menu = document.querySelector('[name=compared]');
+  menu.value = ${index};
+  menu.dispatchEvent(new Event('change'));
+}`);
+async function list(prefix) {
+  await browser.tell('Page.navigate', { url: 'about:blank' });
+  await browser.tell('Page.navigate', { url: `${endpoint}/ui#/keys/${encodeURIComponent(prefix)}` });
+  await matches('#state', /healthy|not logged in/);
+}
+async function openKey(key, pattern) {
+  await list(key);
+  await click('#list button');
+  await matches('#detail', pattern);
+}
+
+async function checkSecrets() {
+  await put('/secret', secret('hunter2'));
+  await put('/secret', secret('hunter3'));
+  await openKey('/secret', /password: <masked, 7 bytes/);
+  await compareWith(1);
+  await matches('#detail .added', /password: <masked/);
+  assert.doesNotMatch(await textOf('#keys'), /hunter|aHVu|Hex/);
+  await click('[name="Show secret"]');
+  await matches('#detail .added', /password: aHVudGVyMw==/);
+
+  await click('#live');
+  // The page does not show when its watch has started.
+  for (let attempt = 0; attempt < 1000 && !(await textOf('#changes')); attempt++) await put('/secret', secret('hunter4'));
+  await matches('#changes', /Kubernetes object/);
+}
+
+async function checkOtherValues() {
+  await put('/unknown', base64('k8s\0\x0a\x0d\x12\x0bconstructor\x12\x04\x12\x02\x08\x03'));
+  await openKey('/unknown', /field 1: 3\nkind: constructor/);
+  await put('/markup', base64('{"a":1,"b":"old"}'));
+  await put('/markup', base64('{"a":1,"b":"<em>new</em>"}'));
+  await openKey('/markup', /<em>new/);
+  await compareWith(1);
+  await matches('#detail .added', /^\+ {2}"b": "<em>new/);
+}
+
+async function checkDeletedKeys() {
+  const key = '/registry/pods/shop/web';
+  const { header } = await put(key, pod('web', '1.3'));
+  await call('kv/compaction', { revision: header.revision });
+  await remove(key);
+  await put(key, pod('web'));
+  await remove(key);
+  await openKey(key, /deleted at revision.*web:1\.4/s);
+  await click('[name=older]');
+  await until("document.querySelector('[name=selected]').length === 4");
+  await compareWith(3);
+  await matches('#detail .removed', /web:1\.3/);
+  await click('[name=older]');
+  await matches('#detail', /have been compacted/);
+  await click('#deleted');
+  await matches('#count', /deletions: 2$/);
+  if (screenshot) writeFileSync(screenshot, await browser.picture());
+}
+
+async function checkUndoCommands() {
+  for (const key of ["/odd/it's $(echo a) `echo b` <em>*\\", "/odd/\n'\xff1!"]) {
+    await put(key, base64('kept'));
+    await remove(key);
+    await list('/odd/');
+    await click('#deleted');
+    await matches('#count', /deletions/);
+    await click('#list button');
+    await matches('.undo pre', /^kelson undo --endpoints=http:..127\.0\.0\.1:/);
+    const command = await textOf('.undo pre');
+    execFileSync('bash', ['-ec', `kelson() { "$KELSON" "$@"; }; ${command}; ${command} --apply`], { env: { PATH: process.env.PATH, HOME: directory, KELSON: resolve(kelson) } });
+    assert.equal((await call('kv/range', { key: base64(key) })).kvs[0].value, base64('kept'));
+    assert.equal(await browser.evaluate("document.querySelectorAll('em').length"), 0);
+  }
+}
+
+async function checkPermissions() {
+  await call('auth/role/add', { name: 'alice' });
+  await call('auth/role/grant', { name: 'alice', perm: { permType: 'READ', key: base64('/registry/'), range_end: base64('/registry0') } });
+  for (const name of ['root', 'alice']) {
+    await call('auth/user/add', { name, password: name });
+    await call('auth/user/grant', { user: name, role: name });
+  }
+  await call('auth/enable', {});
+  const { token } = await call('auth/authenticate', { name: 'alice', password: 'alice' });
+  await browser.evaluate(`sessionStorage.setItem('token', '${token}')`);
+  await list('/odd/');
+  await click('#deleted');
+  await matches('#list', /permission denied/);
+  await openKey('/registry/pods/shop/web', /web:1\.4/);
+  await click('#who');
+  await matches('#detail', /^Select a key/);
+}
+
+try {
+  await browser.resize([1280, 1200]);
+  for (const check of [checkSecrets, checkOtherValues, checkDeletedKeys, checkUndoCommands, checkPermissions]) await check();
+  assert.deepEqual(scriptErrors, []);
+  console.log('ok');
+} finally {
+  member.kill();
+  await browser.close();
+  rmSync(directory, { recursive: true, force: true });
+}
