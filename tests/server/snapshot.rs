@@ -285,7 +285,13 @@ fn invalid_restore_fails_before_creating_files() {
         assert!(!Path::new(&new).exists(), "{file}");
     }
     let flipped = scratch.path("flipped.db");
-    assert!(refusal(&["snapshot", "status", &flipped]).contains("SHA-256 does not match"));
+    let without_hash = spoilt("without-hash.db", &bytes[..bytes.len() - 32]);
+    for command in ["status", "hashkv"] {
+        assert!(refusal(&["snapshot", command, &flipped]).contains("SHA-256 does not match"));
+        assert!(refusal(&["snapshot", command, &without_hash]).contains("has no trailing hash"));
+        let unchecked = text(KELSON, &["snapshot", command, &without_hash, "--skip-hash-check"]);
+        assert_eq!(unchecked, text(KELSON, &["snapshot", command, &good]));
+    }
     *wrong_hash.last_mut().unwrap() ^= 1;
     let unchecked = text(KELSON, &["snapshot", "status", &spoilt("hash.db", &wrong_hash), "--skip-hash-check"]);
     assert_eq!(unchecked, text(KELSON, &["snapshot", "status", &good]));

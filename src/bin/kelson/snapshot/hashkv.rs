@@ -9,6 +9,7 @@ use kelson::internal::storage::fs::{Disk, progress};
 use parking_lot::Mutex;
 
 use super::output::{self, Item};
+use super::status::{SKIP_HASH_CHECK, open_with_trailer};
 use crate::args::{Command, CommandError, Flag, Matches, exit, option};
 use crate::common::{KEY_FILE, KMS, encryption};
 use crate::process::progress::Progress;
@@ -20,7 +21,7 @@ pub const COMMAND: Command = Command {
     short: "Print the KV hash of a snapshot file",
     long: "Hashes the keys and their history in a kelson or etcd snapshot file. The hash is the one printed by
 `etcdutl hashkv` and `etcdctl endpoint hashkv`. Equal hashes at the same revision and compaction
-revision mean equal data.",
+revision mean equal data. The file's SHA-256 trailer is verified, unless --skip-hash-check is given.",
     example: "  kelson snapshot hashkv backup.db
   kelson snapshot hashkv backup.db --rev 1234 -w json",
     flags: FLAGS,
@@ -31,7 +32,7 @@ revision mean equal data.",
 
 /// Flags of `snapshot hashkv`.
 pub const FLAGS: &[Flag] =
-    &[KEY_FILE, KMS, option("rev", "N", "Last revision to hash. Default: the latest"), output::FLAG];
+    &[KEY_FILE, KMS, option("rev", "N", "Last revision to hash. Default: the latest"), SKIP_HASH_CHECK, output::FLAG];
 
 /// Runs the command.
 pub fn run(matches: &Matches) -> Result<String, CommandError> {
@@ -44,6 +45,12 @@ pub fn run(matches: &Matches) -> Result<String, CommandError> {
     output::render(format, &[]).map_err(CommandError::Usage)?;
     super::status::reject_stale_db(file).map_err(CommandError::Failed)?;
     let disk = disk_for(&encryption(matches)).map_err(CommandError::failed)?;
+    if !matches.try_is_on("skip-hash-check").map_err(CommandError::Usage)? {
+        let reader = open_with_trailer(&*disk, file)?;
+        if reader.has_hash() {
+            reader.verify_hash().map_err(CommandError::failed)?;
+        }
+    }
     output::render(format, &items(disk, Path::new(file), revision).map_err(CommandError::Failed)?)
         .map_err(CommandError::Usage)
 }

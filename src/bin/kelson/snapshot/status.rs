@@ -22,7 +22,7 @@ pub const COMMAND: Command = Command {
     short: "Summarize a snapshot file",
     long: "Prints the hash, revision, key count, size and version of a kelson or etcd snapshot file. The hash
 is the one that `etcdutl snapshot status` prints; equal hashes mean equal content. Unlike etcdutl,
-this command also verifies the file's SHA-256 trailer, if any, unless --skip-hash-check is given.",
+this command also verifies the file's SHA-256 trailer, unless --skip-hash-check is given.",
     example: "  kelson snapshot status backup.db
   kelson snapshot status backup.db -w table",
     flags: FLAGS,
@@ -31,13 +31,12 @@ this command also verifies the file's SHA-256 trailer, if any, unless --skip-has
     ..Command::EMPTY
 };
 
+/// The flag that accepts a file whose SHA-256 trailer is missing or wrong.
+pub const SKIP_HASH_CHECK: Flag =
+    switch("skip-hash-check", "Skip verifying the SHA-256 trailer, which takes most of the time.");
+
 /// Flags of `snapshot status`.
-pub const FLAGS: &[Flag] = &[
-    output::FLAG,
-    switch("skip-hash-check", "Skip verifying the SHA-256 trailer, which takes most of the time."),
-    KEY_FILE,
-    KMS,
-];
+pub const FLAGS: &[Flag] = &[output::FLAG, SKIP_HASH_CHECK, KEY_FILE, KMS];
 
 /// Summary of a snapshot file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -62,8 +61,27 @@ pub fn run(matches: &Matches) -> Result<String, CommandError> {
     reject_stale_db(file).map_err(CommandError::Failed)?;
     let disk = disk_for(&encryption(matches)).map_err(CommandError::failed)?;
     let skips_hash = matches.try_is_on("skip-hash-check").map_err(CommandError::Usage)?;
+    if !skips_hash {
+        open_with_trailer(&*disk, file)?;
+    }
     let status = read(&*disk, Path::new(file), skips_hash).map_err(CommandError::failed)?;
     output::render(format, &status.items()).map_err(CommandError::Usage)
+}
+
+/// Opens a snapshot file, and requires its SHA-256 trailer, as a restore does. The database in an
+/// etcd data directory is exempt, because it never has one.
+///
+/// # Errors
+/// Fails if the file is unreadable or lacks the trailer.
+pub fn open_with_trailer(disk: &dyn Disk, file: &str) -> Result<SnapshotReader, CommandError> {
+    let reader = SnapshotReader::open_on(disk, Path::new(file)).map_err(CommandError::failed)?;
+    if reader.has_hash() || std::path::absolute(file).is_ok_and(|path| path.ends_with("snap/db")) {
+        return Ok(reader);
+    }
+    Err(CommandError::Failed(format!(
+        "{file} has no trailing hash, so it may be truncated: save it again, or pass --skip-hash-check if it was \
+         copied from a data directory"
+    )))
 }
 
 /// Rejects the `member/snap/db` of a kelson member, which does not hold the member's data.
