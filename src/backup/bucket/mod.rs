@@ -6,6 +6,7 @@ mod credentials;
 mod environment;
 mod error;
 mod listing;
+mod multipart;
 mod prefix;
 mod redirect;
 mod stall;
@@ -25,16 +26,15 @@ use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 
 use self::environment::Environment;
+use self::multipart::{RETRY_PAUSES_SECONDS, retry};
 use self::prefix::Prefix;
 use self::store::Store;
 use super::checksum::Checksum;
 use super::store::{BackupStore, LocalFile, ObjectInfo, READ_BACK_MISMATCH};
-use crate::base::chunk_reader::{ChunkReader, read_chunk};
+use crate::base::chunk_reader::ChunkReader;
 use crate::storage::disk_space;
 use crate::storage::fs::RealDisk;
 
-/// Part size for multipart uploads. S3 allows up to 10,000 parts.
-const PART_BYTES: usize = 16 << 20;
 /// Number of failed uploads at which no more are sent until one can be read. Otherwise a bucket
 /// that denies reads would fill up with retries.
 const FAILED_UPLOADS_MAX: usize = 8;
@@ -106,50 +106,29 @@ impl Bucket {
         self.prefix.locate(name)
     }
 
-    fn upload_parts(&self, name: &str, content: &mut dyn Read, sent: &mut Checksum) -> io::Result<()> {
-        let mut next = || -> io::Result<Bytes> {
-            let part = read_chunk(content, PART_BYTES)?.unwrap_or_default();
-            sent.write_all(&part)?;
-            Ok(part)
-        };
-        let first = next()?;
-        if first.len() < PART_BYTES {
-            return self.block_on(name, self.store.put(&self.location(name), first.into())).map(drop);
-        }
-        let mut upload = self.block_on(name, self.store.put_multipart(&self.location(name)))?;
-        let mut send = |mut part: Bytes| {
-            while !part.is_empty() {
-                self.block_on(name, upload.put_part(part.into()))?;
-                part = next()?;
-            }
-            self.block_on(name, upload.complete()).map(drop)
-        };
-        let sent = send(first);
-        if sent.is_err()
-            && let Err(error) = self.block_on(name, upload.abort())
-        {
-            tracing::warn!(
-                %error,
-                "backup: cannot abort a multipart upload; its parts remain until a lifecycle rule removes them"
-            );
-        }
-        sent
-    }
-
     fn read_checksum(&self, name: &str) -> io::Result<Checksum> {
         Checksum::of(self.reader(name)?)
     }
 
     /// Uploads an object with `send`, which adds its bytes to the checksum, and reads it back. Returns
-    /// its size.
-    fn upload(&self, name: &str, send: impl FnOnce(&mut Checksum) -> io::Result<()>) -> io::Result<u64> {
+    /// its size. A failed read resumes after each of `pauses_seconds`.
+    fn upload(
+        &self,
+        name: &str,
+        pauses_seconds: &[u64],
+        send: impl FnOnce(&mut Checksum) -> io::Result<()>,
+    ) -> io::Result<u64> {
         if let Err(error) = self.remove_corrupt_uploads()
             && self.failed_uploads.lock().len() >= FAILED_UPLOADS_MAX
         {
             return Err(error);
         }
         let mut sent = Checksum::default();
-        let stored = send(&mut sent).and_then(|()| self.read_checksum(name));
+        let stored = send(&mut sent).and_then(|()| {
+            let mut stored = Checksum::default();
+            retry(pauses_seconds, || io::copy(&mut self.reader_from(name, stored.bytes)?, &mut stored))?;
+            Ok(stored)
+        });
         if stored.as_ref().is_ok_and(|stored| *stored == sent) {
             return Ok(sent.bytes);
         }
@@ -235,11 +214,12 @@ impl BackupStore for Bucket {
             sent.write_all(bytes)?;
             self.block_on(name, self.store.put(&self.location(name), Bytes::copy_from_slice(bytes).into())).map(drop)
         };
-        self.upload(name, send).map(drop)
+        // The uploader retries a small object itself, and reports the failure meanwhile.
+        self.upload(name, &[], send).map(drop)
     }
 
-    fn put_stream(&self, name: &str, _bytes: u64, content: &mut dyn Read) -> io::Result<u64> {
-        self.upload(name, |sent| self.upload_parts(name, content, sent))
+    fn put_stream(&self, name: &str, bytes: u64, content: &mut dyn Read) -> io::Result<u64> {
+        self.upload(name, RETRY_PAUSES_SECONDS, |sent| self.upload_parts(name, bytes, content, sent))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {

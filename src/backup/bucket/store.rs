@@ -7,6 +7,7 @@ use object_store::aws::AmazonS3Builder;
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::list::PaginatedListStore;
+use object_store::multipart::MultipartStore;
 use object_store::{ClientOptions, ObjectStore, RetryConfig};
 
 use super::connector::Connector;
@@ -18,9 +19,9 @@ use crate::config::tls::BucketTrust;
 /// Retries of one request. They are few, because the backup uploader retries as well.
 const RETRIES: usize = 3;
 
-/// An object store that can be listed page by page.
-pub trait Store: ObjectStore + PaginatedListStore {}
-impl<T: ObjectStore + PaginatedListStore> Store for T {}
+/// An object store that can be listed page by page and written part by part.
+pub trait Store: ObjectStore + PaginatedListStore + MultipartStore {}
+impl<T: ObjectStore + PaginatedListStore + MultipartStore> Store for T {}
 
 /// Builds a client without contacting the store.
 ///
