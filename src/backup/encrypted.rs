@@ -8,9 +8,10 @@ use std::sync::Arc;
 use super::store::{BackupStore, LocalFile, ObjectInfo};
 use crate::proto::keys::WrappedKey;
 use crate::storage::encryption::{self, Cipher};
-use crate::storage::fs::{Disk, RealDisk, encrypted};
+use crate::storage::fs::{Disk, RealDisk, compressed, encrypted};
 
 /// Encrypts new objects if there is a current key. Reads both encrypted and unencrypted objects.
+/// [`BackupStore::reader`] also decompresses a base backup.
 pub struct EncryptedStore {
     inner: Arc<dyn BackupStore>,
     cipher: Option<Cipher>,
@@ -95,6 +96,7 @@ impl BackupStore for EncryptedStore {
     fn reader<'a>(&'a self, name: &'a str) -> io::Result<Box<dyn Read + 'a>> {
         encrypted::decode_stream(self.cipher.as_ref(), self.inner.reader(name)?, |key| self.admit(|| Ok(key.cloned())))
             .map_err(|error| decryption_error(name, &error))
+            .and_then(compressed::decode_stream)
     }
 
     fn streamed_bytes(&self) -> u64 {

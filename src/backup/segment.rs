@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! segment := "kelsonbk"  format:u32 (=1)  record*
+//!          | "kelsonbk"  format:u32 (=2)  crc32c:u32  length:u32  zstd(record*)
 //! record  := crc32c:u32  length:u32  kind:u8  tag:u8  0:u16  index:u64  term:u64  payload
 //!
 //! kind 1, entry      tag: entry kind; payload: entry payload
@@ -12,6 +13,10 @@
 //!
 //! Integers are little-endian. `crc32c` covers the rest of the record, and `length` is the payload
 //! length. Entries are consecutive, and the last entry is at or before a time mark.
+//!
+//! In the header of format 2, `crc32c` covers the rest of the segment, and `length` is the size of the
+//! records. Both formats have the same object names, so that a restore by an earlier release fails
+//! at a compressed segment instead of ending before it.
 
 use bytes::{Buf, BufMut, Bytes};
 
@@ -20,6 +25,11 @@ use crate::storage::wal::LogEntry;
 
 const MAGIC: &[u8; 8] = b"kelsonbk";
 const FORMAT: u32 = 1;
+const FORMAT_COMPRESSED: u32 = 2;
+/// Limit on the records of a compressed segment, and so on the memory that a corrupt one can claim.
+const DECOMPRESSED_BYTES_MAX: usize = 64 << 20;
+/// zstd's default level, whose window of 2 MiB reaches the earlier versions of a value.
+const LEVEL: i32 = 3;
 const HEADER_BYTES: usize = 12;
 const RECORD_HEADER_BYTES: usize = 28;
 const TIME_MARK_BYTES: usize = 16;
@@ -62,6 +72,35 @@ pub fn encode(records: &[Record]) -> Vec<u8> {
     out
 }
 
+/// Like [`encode`], but compresses the segment if that makes it smaller.
+///
+/// # Errors
+/// Fails if zstd runs out of memory.
+pub fn encode_compressed(records: &[Record]) -> std::io::Result<Vec<u8>> {
+    let plain = encode(records);
+    let body = &plain[HEADER_BYTES..];
+    if body.len() > DECOMPRESSED_BYTES_MAX {
+        return Ok(plain);
+    }
+    let length = (body.len() as u32).to_le_bytes();
+    let frame = zstd::bulk::compress(body, LEVEL)?;
+    let crc = crc32c::crc32c_append(crc32c::crc32c(&length), &frame);
+    let parts: [&[u8]; 5] = [MAGIC, &FORMAT_COMPRESSED.to_le_bytes(), &crc.to_le_bytes(), &length, &frame];
+    let is_smaller = parts.iter().map(|part| part.len()).sum::<usize>() < plain.len();
+    Ok(if is_smaller { parts.concat() } else { plain })
+}
+
+/// Returns the records that follow the format number of a compressed segment, unless they are corrupt.
+fn decompress(mut rest: &[u8]) -> Option<Bytes> {
+    let crc = rest.try_get_u32_le().ok()?;
+    if crc32c::crc32c(rest) != crc {
+        return None;
+    }
+    let length = rest.try_get_u32_le().ok()? as usize;
+    let records = zstd::bulk::decompress(rest, length.min(DECOMPRESSED_BYTES_MAX)).ok()?;
+    (records.len() == length).then(|| records.into())
+}
+
 fn put_record(out: &mut Vec<u8>, [kind, tag]: [u8; 2], index: u64, term: u64, payload: &[u8]) {
     let start = out.len();
     out.put_u32_le(0);
@@ -85,8 +124,10 @@ pub fn decode(bytes: impl Into<Bytes>) -> Result<Vec<Record>, String> {
     }
     rest.advance(8);
     let format = rest.get_u32_le();
-    if format != FORMAT {
-        return Err(format!("segment has format {format}, but this version reads format {FORMAT}: {NEWER_FORMAT}"));
+    if format == FORMAT_COMPRESSED {
+        rest = decompress(&rest).ok_or("the compressed segment is corrupt or truncated")?;
+    } else if format != FORMAT {
+        return Err(format!("segment has format {format}, but this version reads formats 1 and 2: {NEWER_FORMAT}"));
     }
     let mut records = Vec::new();
     loop {

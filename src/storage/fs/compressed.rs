@@ -1,5 +1,6 @@
-//! Reader for the zstd-compressed snapshots and index images of earlier releases. It supports
-//! random reads. The readers in `storage::etcd_snapshot` accept both compressed and plain files.
+//! The zstd container of compressed base backups, and of the snapshots and index images of earlier
+//! releases. It supports random reads. The readers in `storage::etcd_snapshot` accept both compressed
+//! and plain files.
 //!
 //! ```text
 //! file  := "kelsonzs"  format:u32le (=1)  chunk*  index
@@ -11,12 +12,13 @@
 //! length. The CRC covers the rest of the index.
 
 use std::collections::VecDeque;
-use std::io;
+use std::io::{self, Read};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
 use super::File;
+use crate::base::chunk_reader::{ChunkReader, read_chunk};
 
 const MAGIC: &[u8; 8] = b"kelsonzs";
 const FORMAT: u32 = 1;
@@ -24,6 +26,8 @@ const HEADER_BYTES: usize = MAGIC.len() + 4;
 const CHUNK_BYTES: usize = 1 << 20;
 /// Upper bound on the compressed size of a chunk.
 const FRAME_BYTES_MAX: u64 = 2 * CHUNK_BYTES as u64;
+/// The fastest of zstd's standard levels.
+const LEVEL: i32 = 1;
 const U64_BYTES: usize = 8;
 const CRC_BYTES: usize = 4;
 /// Number of chunks that a reader caches. In a bbolt image a branch comes after its leaves, so
@@ -33,13 +37,81 @@ const CACHED_CHUNKS_MAX: usize = 2;
 /// Returns the content of a compressed file that holds `data`.
 #[cfg(test)]
 pub fn encode(data: &[u8]) -> Vec<u8> {
-    let (mut file, mut index) = ([&MAGIC[..], &FORMAT.to_le_bytes()].concat(), Vec::new());
-    for chunk in data.chunks(CHUNK_BYTES) {
-        file.extend(zstd::bulk::compress(chunk, 1).expect("zstd accepts any input"));
-        index.extend_from_slice(&(file.len() as u64).to_le_bytes());
+    let mut file = Vec::new();
+    encode_stream(data).read_to_end(&mut file).expect("zstd accepts any input");
+    file
+}
+
+/// The index of the chunks that a stream has passed.
+#[derive(Default)]
+struct Index {
+    ends: Vec<u64>,
+    data_bytes: u64,
+}
+
+impl Index {
+    fn add(&mut self, frame_bytes: usize, chunk_bytes: usize) {
+        let start = self.ends.last().copied().unwrap_or(HEADER_BYTES as u64);
+        self.ends.push(start + frame_bytes as u64);
+        self.data_bytes += chunk_bytes as u64;
     }
-    index.extend_from_slice(&(data.len() as u64).to_le_bytes());
-    [&file[..], &index, &crc32fast::hash(&index).to_le_bytes()].concat()
+
+    fn encode(&self) -> Vec<u8> {
+        let mut out: Vec<u8> = self.ends.iter().chain([&self.data_bytes]).flat_map(|n| n.to_le_bytes()).collect();
+        out.extend(crc32fast::hash(&out).to_le_bytes());
+        out
+    }
+}
+
+fn header() -> Vec<u8> {
+    [&MAGIC[..], &FORMAT.to_le_bytes()].concat()
+}
+
+/// Compresses `data` as it is read.
+pub fn encode_stream(mut data: impl Read) -> impl Read {
+    let mut pending_index = Some(Index::default());
+    io::Cursor::new(header()).chain(ChunkReader::new(move || {
+        let Some(index) = &mut pending_index else { return Ok(None) };
+        let Some(chunk) = read_chunk(&mut data, CHUNK_BYTES)? else {
+            return Ok(pending_index.take().map(|index| index.encode().into()));
+        };
+        let frame = zstd::bulk::compress(&chunk, LEVEL)?;
+        index.add(frame.len(), chunk.len());
+        Ok(Some(frame.into()))
+    }))
+}
+
+/// Like [`reader`], for a stream.
+///
+/// # Errors
+/// The errors of `stream` pass through unchanged. Corruption is [`io::ErrorKind::InvalidData`].
+pub fn decode_stream<'a>(mut stream: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+    let start = read_chunk(&mut stream, HEADER_BYTES)?.unwrap_or_default();
+    if !start.starts_with(MAGIC) {
+        return Ok(Box::new(io::Cursor::new(start).chain(stream)));
+    }
+    if start != header() {
+        return Err(corrupt());
+    }
+    let mut index = Index::default();
+    let mut buffer = Vec::new();
+    Ok(Box::new(ChunkReader::new(move || {
+        stream.by_ref().take(FRAME_BYTES_MAX.saturating_sub(buffer.len() as u64)).read_to_end(&mut buffer)?;
+        // The first number of the index is too small to be mistaken for the magic number of a frame.
+        let Ok(frame_bytes) = zstd::zstd_safe::find_frame_compressed_size(&buffer) else {
+            let expected = index.encode();
+            stream.by_ref().take(expected.len() as u64).read_to_end(&mut buffer)?;
+            return if buffer == expected { Ok(None) } else { Err(corrupt()) };
+        };
+        // Only the last chunk may be short, which also bounds the index.
+        if index.data_bytes != index.ends.len() as u64 * CHUNK_BYTES as u64 {
+            return Err(corrupt());
+        }
+        let chunk = zstd::bulk::decompress(&buffer[..frame_bytes], CHUNK_BYTES).map_err(|_| corrupt())?;
+        buffer.drain(..frame_bytes);
+        index.add(frame_bytes, chunk.len());
+        Ok(Some(chunk.into()))
+    })))
 }
 
 /// Wraps `file` in a decompressing reader, or returns it unchanged if it is not compressed.
