@@ -102,6 +102,14 @@ groups:
           summary: "{{ $labels.job }}: no member makes backups any more"
           description: Only the leader makes backups. Give every member the same --backup-dir or --backup-url.
 
+      - alert: KelsonBackupExpiryFails
+        expr: max by (job) (kelson_backup_expiry_failing) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: expired backups are not removed"
+          description: The backup location keeps growing. /readyz/backup?verbose on the leader gives the cause.
+
       - alert: KelsonBackupStale
         expr: time() - max by (job) (kelson_backup_kept_timestamp_seconds > 0) > 60
         for: 5m

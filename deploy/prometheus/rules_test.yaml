@@ -88,6 +88,20 @@ tests:
         exp_samples:
           - {labels: '{alertname="KelsonBackupNotRestorable", job="etcd"}', value: 1}
 
+  - name: a failing expiry alerts, and a new leader's first check does not
+    interval: 1m
+    input_series:
+      - {series: 'kelson_backup_healthy{job="etcd", instance="a"}', values: "1x2 stale _x9 1x30"}
+      - {series: 'kelson_backup_expiry_failing{job="etcd", instance="a"}', values: "0x19 1x20"}
+    promql_expr_test:
+      - eval_time: 12m
+        expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        exp_samples: []
+      - eval_time: 37m
+        expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - {labels: '{alertname="KelsonBackupExpiryFails", job="etcd"}', value: 1}
+
   - name: backup ages ignore followers and clusters without backups
     interval: 1m
     input_series:

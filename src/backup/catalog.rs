@@ -175,12 +175,14 @@ impl Timeline {
 
     /// Returns the index from which the segments have no gap, or 0 if there are no segments.
     pub fn contiguous_from(&self) -> u64 {
-        let mut from = self.segments.last().map_or(0, |last| last.first);
-        for segment in self.segments.iter().rev() {
-            if segment.last + 1 < from {
-                break;
+        let mut from = self.segments.first().map_or(0, |first| first.first);
+        let mut reached = from;
+        // The segments of two leaders may overlap, and one may contain another.
+        for segment in &self.segments {
+            if segment.first > reached + 1 {
+                from = segment.first;
             }
-            from = from.min(segment.first);
+            reached = reached.max(segment.last);
         }
         from
     }
@@ -299,6 +301,11 @@ impl Catalog {
     /// Returns the newest timeline of a cluster.
     pub fn newest(&self, cluster_id: u64) -> Option<&Timeline> {
         self.timelines.iter().rfind(|timeline| timeline.cluster_id == cluster_id)
+    }
+
+    /// Returns the name of a timeline that a cluster with another ID wrote.
+    pub fn foreign_timeline(&self, cluster_id: u64) -> Option<String> {
+        self.timelines.iter().find(|timeline| timeline.cluster_id != cluster_id).map(|timeline| timeline.name.clone())
     }
 
     /// Returns the name for a timeline that starts now. The name sorts after the cluster's other
@@ -621,6 +628,7 @@ mod tests {
         assert_eq!(contiguous_from(vec![]), 0);
         assert_eq!(contiguous_from(vec![segment(3, 5), segment(5, 9), segment(10, 12)]), 3);
         assert_eq!(contiguous_from(vec![segment(3, 5), segment(7, 9), segment(10, 12)]), 7);
+        assert_eq!(contiguous_from(vec![segment(3, 9), segment(4, 5), segment(10, 12)]), 3);
     }
 
     #[test]

@@ -56,15 +56,22 @@ impl EncryptedStore {
         self.cipher.as_ref().map_or(0, Cipher::current_id)
     }
 
+    /// Returns the name of the key-encryption key for new objects, or `None` if they are unencrypted.
+    pub(super) fn key_name(&self) -> Option<String> {
+        self.cipher.as_ref().and_then(Cipher::current).map(|key| key.wrapped().wrapped_by.clone())
+    }
+
     /// See [`Cipher::check_providers`].
     pub(super) fn check_key(&self) -> Result<(), encryption::Error> {
         self.cipher.as_ref().map_or(Ok(()), Cipher::check_providers)
     }
 
     fn admit(&self, read_key: impl FnOnce() -> io::Result<Option<WrappedKey>>) -> io::Result<()> {
-        let current = self.cipher.as_ref().and_then(Cipher::current).map(|key| key.wrapped().wrapped_by.clone());
-        if self.is_current_key_required && read_key()?.map(|key| key.wrapped_by) != current {
-            return Err(io::Error::other("it was not written with this member's current encryption key"));
+        if self.is_current_key_required && read_key()?.map(|key| key.wrapped_by) != self.key_name() {
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "it was not written with this member's current encryption key",
+            ));
         }
         Ok(())
     }
@@ -133,6 +140,14 @@ impl BackupStore for EncryptedStore {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         self.inner.remove(name)
+    }
+
+    fn is_metered(&self) -> bool {
+        self.inner.is_metered()
+    }
+
+    fn fingerprint(&self, name: &str) -> io::Result<Option<String>> {
+        self.inner.fingerprint(name)
     }
 
     fn sweep(&self, group: &str) -> io::Result<()> {

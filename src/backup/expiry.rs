@@ -2,7 +2,8 @@
 //! backup. All functions block.
 //!
 //! The oldest retained restore points start from the *anchor*: the last base backup before the
-//! retention period. Older objects are their only fallback, so the anchor is read before those go.
+//! retention period. Older objects are their only fallback, so the anchor is read before those go,
+//! unless it has a [receipt](super::receipt).
 
 use std::collections::BTreeSet;
 use std::io;
@@ -10,6 +11,7 @@ use std::io;
 use super::EncryptedStore;
 use super::catalog::{BaseBackup, Catalog, parse_timeline};
 use super::encrypted::is_key_error;
+use super::receipt;
 use super::store::BackupStore;
 use crate::config::Backup;
 use crate::storage::etcd_snapshot::verify_stream;
@@ -49,9 +51,14 @@ pub fn remove_expired(store: &EncryptedStore, timeline: &str, options: &Backup, 
             Anchor::WithoutKey if !has_spare => has_spare = true,
             Anchor::Intact | Anchor::WithoutKey => {
                 // An incomplete listing can make a live timeline look abandoned.
-                let second = Catalog::read(store)?;
+                let listing = store.list()?;
+                let second = Catalog::from_objects(&listing);
                 let confirmed = BTreeSet::from_iter(second.expired_objects(timeline, since));
-                let results = expired.iter().filter(|name| confirmed.contains(*name)).map(|name| store.remove(name));
+                let expired: BTreeSet<_> = expired.into_iter().filter(|name| confirmed.contains(name)).collect();
+                let cluster = format!("{cluster_id:016x}-");
+                let names = listing.iter().map(|item| &*item.name);
+                let kept: Vec<_> = names.filter(|name| name.starts_with(&cluster) && !expired.contains(name)).collect();
+                let results = expired.into_iter().chain(receipt::orphans(&kept)).map(|name| store.remove(name));
                 return results.filter_map(Result::err).take(FAILURES_MAX).last().map_or(Ok(()), Err);
             }
         }
@@ -71,11 +78,22 @@ fn read_anchor(store: &EncryptedStore, base: &BaseBackup) -> io::Result<Anchor> 
     if !store.exists(&base.name)? {
         return Ok(Anchor::Corrupt);
     }
+    let receipt = receipt::name(store, &base.name)?;
+    if let Some(name) = &receipt
+        && store.exists(name)?
+    {
+        return Ok(Anchor::Intact);
+    }
     match store.reader(&base.name).and_then(verify_stream) {
-        Ok(()) => Ok(Anchor::Intact),
+        Ok(()) => {
+            if let Some(name) = &receipt {
+                receipt::write(store, name, receipt::UNKNOWN_KEY);
+            }
+            Ok(Anchor::Intact)
+        }
         Err(error) if is_key_error(&error) => Ok(Anchor::WithoutKey),
         // A failed request says nothing about the object.
-        Err(error) if error.kind() == io::ErrorKind::Other => Err(error),
+        Err(error) if !matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::NotFound) => Err(error),
         Err(error) => {
             tracing::warn!(name = base.name, %error, "backup: corrupt base backup; keeping the one before it");
             Ok(Anchor::Corrupt)

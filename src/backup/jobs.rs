@@ -11,11 +11,15 @@ use std::sync::Arc;
 use super::catalog::{BaseBackup, Catalog, Segment, Timeline};
 use super::encrypted::{EncryptedStore, is_key_error};
 use super::expiry::remove_expired;
+use super::read::is_transient;
+use super::receipt;
 use super::segment::{self, Record};
 use super::source::{BackupSource, CapturedBase, TimeMark, has_commands};
 use super::store::BackupStore;
-use crate::config::Backup;
+use super::volume::VolumeGuard;
+use crate::config::{Backup, Config};
 use crate::raft::Node;
+use crate::storage::fs::compressed;
 use crate::storage::wal::{self, LogEntry};
 
 /// Payload size at which a segment is closed. The WAL is read in chunks of `READ_CHUNK_BYTES`.
@@ -23,8 +27,6 @@ const SEGMENT_BYTES: usize = 8 << 20;
 const READ_CHUNK_BYTES: usize = 1 << 20;
 /// Maximum number of unreadable segments at the end of a timeline that are uploaded again.
 const UNREADABLE_SEGMENTS_MAX: usize = 16;
-/// Length of a chain above which a new leader writes a base backup instead of reading the chain.
-const INHERITED_SEGMENTS_MAX: usize = 500;
 /// Limit on [`Progress::uploaded`]. The chain check finds further segments in the listing.
 const UPLOADED_NAMES_MAX: usize = 1024;
 
@@ -34,6 +36,18 @@ pub(super) struct UploadContext {
     pub node: Arc<Node>,
     pub store: EncryptedStore,
     pub options: Backup,
+    compresses_segments: bool,
+    compresses_bases: bool,
+    volume: Option<VolumeGuard>,
+}
+
+/// A base backup that was stored and read back.
+pub(super) struct UploadedBase {
+    pub base: BaseBackup,
+    /// Name of its receipt, in an object store.
+    pub receipt: Option<String>,
+    /// The result of the expiry that followed.
+    pub expiry: io::Result<()>,
 }
 
 /// Upload position in the current timeline.
@@ -52,6 +66,11 @@ pub(super) struct Progress {
     pub uploaded: Vec<String>,
     /// False until the first segment of a new timeline is uploaded.
     pub has_segments: bool,
+    /// Number of segments after `base` that an earlier leader uploaded, and their total size.
+    pub inherited_segments: u64,
+    pub inherited_bytes: u64,
+    /// A timeline with another cluster ID, which keeps restores from choosing this one.
+    pub foreign_timeline: Option<String>,
     /// Failed attempts to upload the next segment.
     failures: u64,
 }
@@ -82,6 +101,26 @@ impl Progress {
 }
 
 impl UploadContext {
+    /// Creates a context that encrypts with the member's keys.
+    pub fn new(node: Arc<Node>, store: Arc<dyn BackupStore>, config: &Config) -> Self {
+        let has_key = config.encryption.key_file.is_some() || !config.encryption.kms.is_empty();
+        let may_compress = !has_key || config.compresses_encrypted();
+        Self {
+            source: BackupSource::new(node.storage().clone()),
+            store: EncryptedStore::new(store, node.storage().wal.cipher().cloned()),
+            node,
+            options: config.backup.clone(),
+            compresses_segments: may_compress,
+            compresses_bases: may_compress && config.feature_gates.compresses_base_backups,
+            volume: VolumeGuard::new(config),
+        }
+    }
+
+    /// Fails if the backup volume is not mounted.
+    pub fn check_volume(&self) -> io::Result<()> {
+        self.volume.as_ref().map_or(Ok(()), |volume| volume.check(self.node.storage().snapshots.write_gate()))
+    }
+
     /// Resumes the cluster's newest timeline or starts a new one. Returns `None` while there is
     /// nothing to back up, or while this member still applies the previous leader's entries.
     pub fn open_timeline(&self) -> io::Result<Option<Progress>> {
@@ -89,50 +128,68 @@ impl UploadContext {
         if now.index == 0 || self.source.applied_term() < status.term {
             return Ok(None);
         }
+        self.check_volume()?;
         let catalog = Catalog::read(&self.store)?;
-        if let Some(progress) = catalog.newest(status.cluster_id).and_then(|timeline| self.resume(timeline)) {
+        let foreign_timeline = catalog.foreign_timeline(status.cluster_id);
+        if let Some(timeline) = catalog.newest(status.cluster_id)
+            && let Some(progress) = self.resume(timeline)?
+        {
             self.store.sweep(&progress.timeline)?;
-            return Ok(Some(progress));
+            return Ok(Some(Progress { foreign_timeline, ..progress }));
         }
         let timeline = catalog.next_timeline_name(status.cluster_id, now.unix_millis);
         tracing::info!(timeline, revision = now.revision, "backup: starting a new timeline");
         // Start at the last entry with commands, by which the next leader recognizes the timeline.
         let (next_index, revision) = (now.index.max(self.node.storage().wal.first_index()), now.revision);
-        Ok(Some(Progress { timeline, next_index, revision, contiguous_from: next_index, ..Progress::default() }))
+        Ok(Some(Progress {
+            timeline,
+            next_index,
+            revision,
+            contiguous_from: next_index,
+            foreign_timeline,
+            ..Progress::default()
+        }))
     }
 
     /// Returns the position at which to continue `timeline`, if it holds this member's history.
-    pub fn resume(&self, timeline: &Timeline) -> Option<Progress> {
+    pub fn resume(&self, timeline: &Timeline) -> io::Result<Option<Progress>> {
+        let corrupt = |reason: String| io::Error::new(io::ErrorKind::InvalidData, reason);
+        let is_loss = |error: &io::Error| {
+            !is_key_error(error) && matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::NotFound)
+        };
         for last in timeline.segments.iter().rev().take(UNREADABLE_SEGMENTS_MAX) {
-            let read = self.store.get(&last.name).and_then(|bytes| segment::decode(bytes).map_err(io::Error::other));
+            let read = self.store.get(&last.name).and_then(|bytes| segment::decode(bytes).map_err(corrupt));
             let next_index = match read {
                 Ok(records) if self.log_matches_records(&records) => last.last + 1,
-                // Nothing shows that the segment is intact, so its entries are uploaded again.
-                Err(error) if is_key_error(&error) && self.log_matches_name(last) => {
+                Err(error) if is_transient(&error) && !is_key_error(&error) => return Err(error),
+                // A retired key or an archived segment must not stop the backups for good. Nothing
+                // shows that the segment is intact, so its entries are uploaded again.
+                Err(error) if !is_loss(&error) && self.log_matches_name(last) => {
                     last.first.max(self.node.storage().wal.first_index())
                 }
                 Err(error) if last.term().is_none() || self.log_matches_name(last) => {
                     tracing::warn!(name = last.name, %error, "backup: unreadable segment; uploading its entries again");
                     continue;
                 }
-                Ok(_) | Err(_) => return None,
+                Ok(_) | Err(_) => return Ok(None),
             };
             let contiguous_from = timeline.contiguous_from();
-            let is_usable = |base: &&BaseBackup| {
-                let length = timeline.segments.iter().filter(|segment| segment.last > base.index).count();
-                base.index + 1 >= contiguous_from && length <= INHERITED_SEGMENTS_MAX
-            };
-            return Some(Progress {
+            let base = timeline.bases.last().filter(|base| base.index + 1 >= contiguous_from);
+            let inherited =
+                timeline.segments.iter().filter(|segment| base.is_some_and(|base| segment.last > base.index));
+            return Ok(Some(Progress {
                 timeline: timeline.name.clone(),
                 next_index,
                 revision: last.revision,
                 contiguous_from,
-                base: timeline.bases.last().filter(is_usable).cloned(),
+                base: base.cloned(),
                 has_segments: true,
+                inherited_segments: inherited.clone().count() as u64,
+                inherited_bytes: inherited.map(|segment| segment.bytes).sum(),
                 ..Progress::default()
-            });
+            }));
         }
-        None
+        Ok(None)
     }
 
     /// Returns true if this member's log contains the segment's last entry with commands.
@@ -153,10 +210,12 @@ impl UploadContext {
         own.first().is_some_and(|own| Some(own.term) == segment.term())
     }
 
-    /// Uploads all entries up to the last time mark. Stops early if this member loses leadership.
-    pub fn upload_segments(&self, progress: &mut Progress, marks: &[TimeMark]) -> io::Result<()> {
+    /// Uploads all entries up to the last time mark. Stops early if this member loses leadership,
+    /// unless it `is_stopping`, because its successor may be stopping too.
+    pub fn upload_segments(&self, progress: &mut Progress, marks: &[TimeMark], is_stopping: bool) -> io::Result<()> {
+        self.check_volume()?;
         let last = marks.last().map_or(0, |mark| mark.index);
-        while progress.next_index <= last && self.node.is_leader() {
+        while progress.next_index <= last && (is_stopping || self.node.is_leader()) {
             let entries = match self.read_segment_entries(progress.next_index, last) {
                 Ok(entries) => entries,
                 Err(wal::Error::Purged { first }) => {
@@ -175,8 +234,12 @@ impl UploadContext {
                 return Ok(());
             };
             let (records, newest) = interleave_marks(entries, marks, progress.revision);
-            progress
-                .upload_segment([&first, &last], &newest, |name| self.store.put(name, &segment::encode(&records)))?;
+            let content = if self.compresses_segments {
+                segment::encode_compressed(&records)?
+            } else {
+                segment::encode(&records)
+            };
+            progress.upload_segment([&first, &last], &newest, |name| self.store.put(name, &content))?;
         }
         Ok(())
     }
@@ -204,18 +267,29 @@ impl UploadContext {
     }
 
     /// Writes, verifies and commits a base backup, then removes expired objects.
-    pub fn upload_base(&self, timeline: &str) -> io::Result<BaseBackup> {
+    pub fn upload_base(&self, timeline: &str) -> io::Result<UploadedBase> {
+        self.check_volume()?;
         let CapturedBase { index, mark, bytes, mut content } = self.source.capture_base()?;
         let TimeMark { revision, unix_millis, .. } = mark;
         let name = BaseBackup::name(timeline, unix_millis, revision, index);
-        let bytes = self.store.put_stream(&name, bytes, &mut content)?;
+        let key = receipt::current_key(&self.store);
+        let bytes = match self.compresses_bases {
+            true => self.store.put_stream(&name, bytes, &mut compressed::encode_stream(&mut content))?,
+            false => self.store.put_stream(&name, bytes, &mut content)?,
+        };
         drop(content);
-        if let Err(error) = remove_expired(&self.store, timeline, &self.options, self.node.meter().clock.unix_millis())
-        {
-            tracing::warn!(%error, "backup: failed to remove expired objects; retrying after the next base backup");
-            self.node.meter().metrics.backup.failures.inc();
+        // After a failure here, the chain check writes the receipt or reports the error.
+        let receipt = receipt::name(&self.store, &name).unwrap_or_default();
+        if let Some(receipt) = &receipt {
+            receipt::write(&self.store, receipt, &key);
         }
-        Ok(BaseBackup { name, bytes, index, revision, unix_millis })
+        let base = BaseBackup { name, bytes, index, revision, unix_millis };
+        Ok(UploadedBase { base, receipt, expiry: self.expire(timeline) })
+    }
+
+    /// Removes the objects that are past their retention period.
+    pub fn expire(&self, timeline: &str) -> io::Result<()> {
+        remove_expired(&self.store, timeline, &self.options, self.node.meter().clock.unix_millis())
     }
 }
 

@@ -21,6 +21,7 @@ mod expiry;
 mod jobs;
 mod marks;
 pub mod read;
+mod receipt;
 pub mod restore;
 mod restore_point;
 pub mod segment;
@@ -29,6 +30,7 @@ pub mod store;
 pub mod timestamp;
 mod uploader;
 pub mod verify;
+mod volume;
 
 use std::fmt;
 use std::path::Path;
@@ -47,7 +49,7 @@ use store::{BackupStore, DirectoryStore};
 
 pub use encrypted::EncryptedStore;
 pub use restore_point::parse_at;
-pub use uploader::run;
+pub use uploader::{Shutdown, run};
 
 /// Maximum age of the last successful base backup, in backup intervals.
 const INTERVALS_MAX: u64 = 2;
@@ -211,6 +213,11 @@ impl BackupStatus {
         *self.state.lock() = StatusState { base_unix_millis, last_error };
     }
 
+    fn is_overdue(&self, base_unix_millis: u64, now_unix_millis: u64) -> bool {
+        let age_max_millis = u64::try_from(self.interval.as_millis()).unwrap_or(u64::MAX).saturating_mul(INTERVALS_MAX);
+        now_unix_millis.abs_diff(base_unix_millis) > age_max_millis
+    }
+
     /// Returns a description of the problem if backups are failing or the last one is too old. Only
     /// the leader has this information.
     pub fn problem(&self, now_unix_millis: u64) -> Option<String> {
@@ -218,8 +225,7 @@ impl BackupStatus {
         if let Some(last_error) = &state.last_error {
             return Some(last_error.clone());
         }
-        let age_max_millis = u64::try_from(self.interval.as_millis()).unwrap_or(u64::MAX).saturating_mul(INTERVALS_MAX);
-        let last = state.base_unix_millis.filter(|last| now_unix_millis.abs_diff(*last) > age_max_millis)?;
+        let last = state.base_unix_millis.filter(|last| self.is_overdue(*last, now_unix_millis))?;
         Some(format!("the last successful backup was at {}", timestamp::format(last)))
     }
 

@@ -155,6 +155,20 @@ pub trait BackupStore: Send + Sync {
     /// # Errors
     /// Fails if the store is unreachable or unwritable.
     fn sweep(&self, group: &str) -> io::Result<()>;
+
+    /// Returns true if the store bills for requests and downloads.
+    fn is_metered(&self) -> bool {
+        false
+    }
+
+    /// Returns a text that changes with the object's content, or `None` if the store keeps no
+    /// checksums.
+    ///
+    /// # Errors
+    /// See [`BackupStore::get`].
+    fn fingerprint(&self, _name: &str) -> io::Result<Option<String>> {
+        Ok(None)
+    }
 }
 
 /// Discards the first `bytes` of `reader`.

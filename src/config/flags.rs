@@ -886,8 +886,8 @@ const EXTENSIONS: &[Flag] = &[
         "encryption-compress",
         "false",
         Kind::Bool(|b| &mut b.config.feature_gates.compresses_encrypted),
-        "Compress data files before encrypting them. This saves disk space, but the compressed lengths reveal \
-         information about the values.",
+        "Compress data files and backups before encrypting them. This saves space, but the compressed lengths \
+         reveal information about the values.",
     ),
     Flag::extension(
         "backup-dir",
@@ -896,6 +896,13 @@ const EXTENSIONS: &[Flag] = &[
         "Directory in which the leader stores backups. They consist of snapshots in etcd's format and the writes \
          between them, from which `kelson restore` can restore any point in time. Use the same directory on all \
          members, on a separate disk.",
+    ),
+    Flag::extension(
+        "backup-compress-snapshots",
+        "false",
+        Kind::Bool(|b| &mut b.config.feature_gates.compresses_base_backups),
+        "Compress backup snapshots, which etcd's tools then cannot read directly. With encryption at rest, it \
+         takes effect only with --encryption-compress.",
     ),
     Flag::extension(
         "backup-url",

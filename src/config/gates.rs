@@ -95,6 +95,8 @@ pub struct FeatureGates {
     pub(super) compresses_encrypted: bool,
     /// The warnings that make `check-config` fail, stored here for the same reason.
     pub(super) unsafe_settings: Vec<String>,
+    /// `--backup-compress-snapshots`, stored here for the same reason.
+    pub(crate) compresses_base_backups: bool,
 }
 
 impl Default for FeatureGates {
@@ -104,6 +106,7 @@ impl Default for FeatureGates {
             autopilot: Autopilot::default(),
             compresses_encrypted: false,
             unsafe_settings: Vec::new(),
+            compresses_base_backups: false,
         }
     }
 }

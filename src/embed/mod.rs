@@ -607,13 +607,14 @@ impl Server {
     }
 
     /// Shuts down gracefully: transfers leadership, stops accepting connections, cancels watches,
-    /// drains in-flight calls and commits a manifest.
+    /// drains in-flight calls, backs up the last writes and commits a manifest.
     ///
     /// Dropping the future after its first poll does not block. The member then stops as after
     /// [`Server::kill`], and the directory can be opened again at once.
-    pub async fn shutdown(self) {
+    pub async fn shutdown(mut self) {
         let log = self.log.clone();
         let shutdown = async move {
+            self.tasks.begin_shutdown(self.node.meter().clock.now());
             self.transfer_leadership(LEADER_TRANSFER_TIMEOUT).await;
             self.stop().await;
         };
@@ -659,6 +660,7 @@ impl Server {
         if tokio::time::timeout(drain_timeout, drained).await.is_err() {
             tracing::info!("drain timed out; rejecting in-flight calls");
         }
+        self.tasks.stop_uploader(self.node.meter().clock.now()).await;
         self.peer_listeners.close();
         let node = self.node.clone();
         let raft_stopped = self.raft.run(async move {

@@ -1,8 +1,9 @@
 //! The background tasks that the server owns: lease expiry, automatic
-//! compaction, disk usage, alarms, corruption checks and backups. They stop before calls drain at
-//! shutdown, unlike the tasks of `maintenance::start_storage_tasks`.
+//! compaction, disk usage, alarms, corruption checks and backups. All but the backups stop before
+//! calls drain at shutdown, unlike the tasks of `maintenance::start_storage_tasks`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::runtime::Handle;
 
@@ -22,9 +23,18 @@ use crate::maintenance::supervisor::{self, SupervisedTasks};
 use crate::raft::Node;
 use crate::storage::fs::RealDisk;
 
+/// Time from the start of a shutdown in which the last writes may be backed up. The binary exits after 1.8 s.
+const LAST_UPLOAD_TIMEOUT: Duration = Duration::from_millis(1600);
+/// Time that the upload gets even after a slow leadership transfer and drain.
+const LAST_UPLOAD_TIMEOUT_MIN: Duration = Duration::from_millis(50);
+
 /// Owns the tasks. Dropping it aborts them.
 pub(super) struct Tasks {
     running: SupervisedTasks,
+    uploader: SupervisedTasks,
+    uploader_shutdown: backup::Shutdown,
+    /// Set when a member with backups begins a graceful shutdown.
+    upload_deadline: Option<Duration>,
     /// `None` for an in-memory member.
     pub disk_usage: Option<Arc<DiskUsage>>,
     /// `None` if backups are not configured.
@@ -76,15 +86,32 @@ impl Tasks {
             let (node, interval) = (node.clone(), config.compact_hash_check_time);
             running.spawn_on(async move { corrupt::run_compaction(&node, interval).await }, raft);
         }
+        let mut uploader = SupervisedTasks::default();
+        let uploader_shutdown = backup::Shutdown::default();
         let backup_status = backups.map(|store| {
             let status = Arc::new(BackupStatus::new(config.backup.interval));
-            running.spawn_on(backup::run(node.clone(), store, config.backup.clone(), status.clone()), raft);
+            let task = backup::run(node.clone(), store, config.clone(), status.clone(), uploader_shutdown.clone());
+            uploader.spawn_on(task, raft);
             status
         });
-        Self { running, disk_usage, backup_status }
+        Self { running, uploader, uploader_shutdown, upload_deadline: None, disk_usage, backup_status }
     }
 
-    /// Aborts all tasks.
+    /// Tells the uploader that a graceful shutdown begins at `now`.
+    pub fn begin_shutdown(&mut self, now: Duration) {
+        self.upload_deadline = self.backup_status.is_some().then(|| now + LAST_UPLOAD_TIMEOUT);
+        self.uploader_shutdown.begin();
+    }
+
+    /// Aborts the uploader. In a graceful shutdown, it first uploads the last writes.
+    pub async fn stop_uploader(&mut self, now: Duration) {
+        if let Some(deadline) = self.upload_deadline {
+            self.uploader_shutdown.finish(deadline.saturating_sub(now).max(LAST_UPLOAD_TIMEOUT_MIN)).await;
+        }
+        self.uploader.abort_all();
+    }
+
+    /// Aborts all tasks except the uploader.
     pub fn stop(&mut self) {
         self.running.abort_all();
     }

@@ -195,6 +195,7 @@ pub struct Disk {
 pub struct Backup {
     /// Has no labels. A vector, so that the series can be absent.
     healthy: IntGaugeVec,
+    pub expiry_failing: IntGauge,
     pub snapshot_time: IntGauge,
     pub backed_up_time: IntGauge,
     pub backed_up_revision: IntGauge,
@@ -623,8 +624,13 @@ impl Backup {
         Self {
             healthy: registrar.gauge_vec(
                 "kelson_backup_healthy",
-                "1 if the newest state can be restored with the configured keys. Only the leader exports it.",
+                "1 if the newest state can be restored with the configured keys. Only the leader exports it, \
+                 after its first check.",
                 &[],
+            ),
+            expiry_failing: registrar.gauge(
+                "kelson_backup_expiry_failing",
+                "1 while expired backups cannot be removed; 0 unless this member is the leader.",
             ),
             snapshot_time: registrar.gauge(
                 "kelson_backup_snapshot_timestamp_seconds",
@@ -646,7 +652,7 @@ impl Backup {
         }
     }
 
-    /// Exports the result of `/readyz/backup`.
+    /// Exports whether the newest state can be restored.
     pub fn set_healthy(&self, is_healthy: bool) {
         self.healthy.with_label_values::<&str>(&[]).set(is_healthy.into());
     }
@@ -654,7 +660,7 @@ impl Backup {
     /// Clears the gauges, which only the leader reports.
     pub fn reset(&self) {
         self.healthy.reset();
-        for gauge in [&self.snapshot_time, &self.backed_up_time, &self.backed_up_revision] {
+        for gauge in [&self.expiry_failing, &self.snapshot_time, &self.backed_up_time, &self.backed_up_revision] {
             gauge.set(0);
         }
     }

@@ -691,7 +691,9 @@ async fn slow_store_does_not_coarsen_restore_times() {
     let place = DirectoryStore::new(backups.path(), DiskReserve::Off);
     let depot = Arc::new(Slow { place, is_held: AtomicBool::new(false) });
     let (options, status) = (quick(backups.path(), NEVER_AGAIN), Arc::new(backup::BackupStatus::new(NEVER_AGAIN)));
-    let keeping = tokio::spawn(backup::run(server.node().clone(), depot.clone(), options, status));
+    let config = kelson::Config { backup: options, ..kelson::Config::for_test() };
+    let keeping =
+        tokio::spawn(backup::run(server.node().clone(), depot.clone(), config, status, backup::Shutdown::default()));
     kept(server, server.node().store().revision()).await;
 
     depot.is_held.store(true, Ordering::Relaxed);
@@ -814,7 +816,7 @@ async fn flaky_s3_store_causes_no_lost_or_torn_backups() {
             kelson::internal::backup::source::ReplayState::open(&RealDisk, &file).unwrap().store().hash_kv(0).unwrap();
         assert_eq!((found.revision, found.hash), (revision, hash));
     }
-    let damaged = store.paths().pop().unwrap();
+    let damaged = store.paths().into_iter().rfind(|path| path.contains("/log-")).unwrap();
     store.change(&damaged, |bytes| bytes.truncate(bytes.len() - 1));
     let (code, said) = ask(&["backup", "verify", "--from", from]);
     assert!(code == 1 && said.contains(damaged.strip_prefix("bucket/some/prefix/").unwrap()), "{said}");

@@ -229,6 +229,15 @@ impl BackupStore for Bucket {
         }
     }
 
+    fn is_metered(&self) -> bool {
+        true
+    }
+
+    fn fingerprint(&self, name: &str) -> io::Result<Option<String>> {
+        let object = self.block_on(name, self.store.head(&self.location(name)))?;
+        Ok(Some(format!("{} {}", object.size, object.e_tag.unwrap_or_default())))
+    }
+
     fn sweep(&self, _group: &str) -> io::Result<()> {
         // Objects appear atomically.
         Ok(())

@@ -5,21 +5,27 @@
 //! reports the result as the health of the backups. The one repair for a broken chain or a changed
 //! key is a new base backup.
 
+mod checks;
+mod shutdown;
+
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::checks::Checks;
+pub use self::shutdown::Shutdown;
+use self::shutdown::{Phase, warn_incomplete};
 use super::catalog::BaseBackup;
-use super::chain::{Chain, ChainChecker};
-use super::jobs::{Progress, UploadContext};
+use super::chain::ChainChecker;
+use super::jobs::{Progress, UploadContext, UploadedBase};
 use super::marks::TimeMarks;
-use super::source::{BackupSource, TimeMark};
+use super::source::TimeMark;
 use super::store::BackupStore;
-use super::{BackupStatus, EncryptedStore, timestamp};
+use super::{BackupStatus, timestamp};
 use crate::base::blocking;
 use crate::base::task::Task;
-use crate::config::Backup;
+use crate::config::Config;
 use crate::persist::wal_readers::WalReader;
 use crate::raft::Node;
 
@@ -28,15 +34,12 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Initial retry delay. Doubles with each failure, up to `RETRY_INTERVAL_MAX`.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(300);
-/// Pause between chain checks: two log intervals within these bounds, plus a time for each listed
-/// object, because object stores bill for listings.
-const CHECK_PAUSE_MIN: Duration = Duration::from_secs(1);
-const CHECK_PAUSE_MAX: Duration = Duration::from_secs(60);
-const CHECK_PAUSE_PER_OBJECT: Duration = Duration::from_millis(5);
 /// Delay of an upload or a check after which the backups count as failing.
 const DELAY_MAX: Duration = Duration::from_secs(30);
-/// A check may have to read the base backup, and is allowed the time for that at this rate.
-const READ_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
+/// Failed expiries in a row from which they are reported.
+const EXPIRY_FAILURES_MIN: u32 = 2;
+/// Longest pause between the attempts of a failing expiry, each of which lists the whole store.
+const EXPIRY_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 /// Entries are uploaded ahead of the log interval once they take 1/N of the WAL that the disk affords.
 const EARLY_UPLOAD_DIVISOR: u64 = 4;
 
@@ -51,16 +54,30 @@ struct Backoff {
 pub async fn run(
     node: Arc<Node>,
     store: Arc<dyn BackupStore>,
-    options: Backup,
+    config: Config,
     status: Arc<BackupStatus>,
+    shutdown: Shutdown,
 ) -> Infallible {
-    let store = EncryptedStore::new(store, node.storage().wal.cipher().cloned());
-    let context = Arc::new(UploadContext { source: BackupSource::new(node.storage().clone()), node, store, options });
-    let (mut uploader, mut was_leader) = (Uploader::new(context.clone(), status.clone()), false);
+    let context = Arc::new(UploadContext::new(node, store, &config));
+    // A follower records its volume too, because it may lead only after the volume is gone.
+    let first_check = context.clone();
+    let _first_check = blocking::spawn(move || {
+        if let Err(error) = first_check.check_volume() {
+            tracing::warn!(%error, "backup: the newest state may not be restorable");
+        }
+    });
+    let mut uploader = Uploader::new(context.clone(), status.clone());
+    let mut was_leader = false;
     loop {
-        context.sleep_until_tick().await;
+        tokio::select! {
+            () = context.sleep_until_tick() => {}
+            () = shutdown.reached(Phase::Stopping) => {}
+        }
         uploader.marks.record(&context.source).await;
         let is_leader = context.node.is_leader();
+        if shutdown.has_begun() {
+            break;
+        }
         if std::mem::replace(&mut was_leader, is_leader) != is_leader {
             uploader.reset();
             status.reset();
@@ -71,6 +88,17 @@ pub async fn run(
         }
         uploader.report_position();
     }
+    // The first upload overlaps the drain, which may take most of the time that a shutdown has.
+    uploader.flush().await;
+    shutdown.reached(Phase::Drained).await;
+    uploader.flush().await;
+    if uploader.segment_backoff.failures > 0 {
+        warn_incomplete(&uploader.upload_error);
+    } else if uploader.progress.is_some() && uploader.base().is_none() {
+        warn_incomplete("the base backup is not complete");
+    }
+    shutdown.enter(Phase::Done);
+    std::future::pending().await
 }
 
 struct Uploader {
@@ -87,44 +115,17 @@ struct Uploader {
     /// The error of the last failed upload.
     upload_error: String,
     /// The base backup in progress, with the ID of its data key.
-    base_task: Option<(u64, Task<io::Result<BaseBackup>>)>,
+    base_task: Option<(u64, Task<io::Result<UploadedBase>>)>,
+    /// The retry of a failed expiry.
+    expiry_task: Option<Task<io::Result<()>>>,
+    expiry_backoff: Backoff,
+    /// The error of an expiry that keeps failing.
+    expiry_error: Option<String>,
+    /// Time of the last reset.
+    started_at: Duration,
     /// ID of the data key at the last tick.
     key_id: u64,
     checks: Checks,
-}
-
-/// The state of the chain checks.
-#[derive(Default)]
-struct Checks {
-    /// Moves into `task` while that runs.
-    checker: ChainChecker,
-    /// The check in progress, with the name of its base backup.
-    task: Option<(String, Task<CheckResult>)>,
-    /// Time at which the last check started or, if it is over, ended.
-    last_at: Duration,
-    pause: Duration,
-    /// False while the chain is a previous leader's, and has not been read yet.
-    is_verified: bool,
-    /// True if the last check was the first to find the chain broken.
-    is_suspect: bool,
-    /// The reason for which a new base backup is needed.
-    breakage: Option<String>,
-    /// A problem that is no reason for a new base backup.
-    obstacle: Option<String>,
-}
-
-struct CheckResult {
-    checker: ChainChecker,
-    verdict: io::Result<Verdict>,
-    key_error: Option<String>,
-}
-
-enum Verdict {
-    /// The chain is intact, in a store with this many objects.
-    Intact(usize),
-    Broken(String),
-    /// A former leader has started a newer timeline, which restores prefer.
-    Superseded,
 }
 
 impl Uploader {
@@ -132,6 +133,7 @@ impl Uploader {
     fn new(context: Arc<UploadContext>, status: Arc<BackupStatus>) -> Self {
         Self {
             key_id: context.store.key_id(),
+            started_at: context.node.meter().clock.now(),
             context,
             status,
             progress: None,
@@ -142,6 +144,9 @@ impl Uploader {
             repair_backoff: Backoff::default(),
             upload_error: String::new(),
             base_task: None,
+            expiry_task: None,
+            expiry_backoff: Backoff::default(),
+            expiry_error: None,
             checks: Checks::default(),
         }
     }
@@ -154,24 +159,41 @@ impl Uploader {
         let now = self.now();
         self.publish_status();
         if self.progress.is_none() && now >= self.segment_backoff.not_before {
-            let context = self.context.clone();
-            let opened = self.wait_for(blocking::spawn(move || context.open_timeline())).await.flatten();
-            match opened {
-                Ok(progress) => {
-                    self.progress = progress;
-                    self.marks.record(&self.context.source).await;
-                    self.on_segment_success();
-                }
-                Err(error) => self.on_segment_failure(&error),
-            }
+            self.open_timeline().await;
         }
         if now >= self.segment_backoff.not_before && (now >= self.next_upload_at || self.is_wal_short_of_space()) {
-            self.upload_segments().await;
+            self.upload_segments(false).await;
         }
         self.follow_key_rotation();
         self.drive_check().await;
         self.drive_base_backup().await;
+        self.drive_expiry().await;
         self.publish_status();
+    }
+
+    async fn open_timeline(&mut self) {
+        let context = self.context.clone();
+        let opened = self.wait_for(blocking::spawn(move || context.open_timeline())).await.flatten();
+        match opened {
+            Ok(progress) => {
+                self.progress = progress;
+                self.marks.record(&self.context.source).await;
+                self.on_segment_success();
+            }
+            Err(error) => self.on_segment_failure(&error),
+        }
+    }
+
+    /// Uploads the applied entries of a stopping member that is the leader, or was when it began to stop.
+    async fn flush(&mut self) {
+        if self.progress.is_none() && self.context.node.is_leader() {
+            self.open_timeline().await;
+        }
+        // A timeline that started now would get no base backup.
+        if self.progress.as_ref().is_some_and(|progress| progress.has_segments || progress.base.is_some()) {
+            self.marks.record(&self.context.source).await;
+            self.upload_segments(true).await;
+        }
     }
 
     fn is_wal_short_of_space(&self) -> bool {
@@ -214,7 +236,7 @@ impl Uploader {
         *self = Self { marks: std::mem::take(&mut self.marks), ..Self::new(self.context.clone(), self.status.clone()) };
     }
 
-    async fn upload_segments(&mut self) {
+    async fn upload_segments(&mut self, is_stopping: bool) {
         let Some(mut progress) = self.progress.clone() else { return };
         self.next_upload_at = self.now() + self.context.options.log_interval;
         if self.pending_marks().is_empty() {
@@ -222,7 +244,7 @@ impl Uploader {
         }
         let (context, marks) = (self.context.clone(), self.pending_marks().to_vec());
         let upload = blocking::spawn(move || {
-            let result = context.upload_segments(&mut progress, &marks);
+            let result = context.upload_segments(&mut progress, &marks, is_stopping);
             (progress, result)
         });
         let Ok((progress, result)) = self.wait_for(upload).await else { return };
@@ -244,7 +266,7 @@ impl Uploader {
 
     fn on_segment_failure(&mut self, error: &io::Error) {
         let now = self.now();
-        if self.segment_backoff.record_failure(now) {
+        if self.segment_backoff.record_failure(now, RETRY_INTERVAL_MAX) {
             tracing::warn!(%error, "backup: failed to upload log entries; retrying");
         }
         self.upload_error = error.to_string();
@@ -267,67 +289,6 @@ impl Uploader {
         }
     }
 
-    async fn drive_check(&mut self) {
-        if let Some((base, task)) = self.checks.task.take_if(|(_, task)| task.is_finished()) {
-            self.checks.last_at = self.now();
-            match task.await {
-                Ok(result) => self.on_checked(&base, result),
-                Err(error) => self.checks.obstacle = Some(error.to_string()),
-            }
-        }
-        let (now, context) = (self.now(), self.context.clone());
-        let Some(Progress { timeline, base: Some(base), next_index, uploaded, .. }) = &mut self.progress else {
-            return;
-        };
-        if self.checks.task.is_some() || now < self.checks.last_at + self.checks.pause {
-            return;
-        }
-        let (uploaded, mut checker) = (std::mem::take(uploaded), std::mem::take(&mut self.checks.checker));
-        let chain = Chain { timeline: timeline.clone(), base: base.clone(), last_index: *next_index - 1, uploaded };
-        let elapsed = self.checks.pause;
-        let task = blocking::spawn(move || {
-            let verdict = context.check_chain(&mut checker, &chain, elapsed);
-            let key_error = context.store.check_key().err();
-            let key_error = key_error.map(|error| format!("the configured keys cannot decrypt the backups: {error}"));
-            CheckResult { checker, verdict, key_error }
-        });
-        (self.checks.task, self.checks.last_at) = (Some((base.name.clone(), task)), now);
-    }
-
-    fn on_checked(&mut self, base_name: &str, result: CheckResult) {
-        let CheckResult { checker, verdict, key_error } = result;
-        let obstacle = verdict.as_ref().err().map(ToString::to_string).or(key_error);
-        if let Some(error) = obstacle.as_ref().filter(|_| self.checks.obstacle.is_none()) {
-            tracing::warn!(error, "backup: the newest state may not be restorable");
-        }
-        self.checks.obstacle = obstacle;
-        self.checks.pause = self.context.options.log_interval.saturating_mul(2).clamp(CHECK_PAUSE_MIN, CHECK_PAUSE_MAX);
-        let is_current = self.base().is_some_and(|base| base.name == base_name);
-        if is_current {
-            self.checks.checker = checker;
-        }
-        let was_suspect = std::mem::take(&mut self.checks.is_suspect);
-        match verdict {
-            Ok(Verdict::Superseded) => self.reset(),
-            Ok(Verdict::Intact(objects)) => {
-                self.checks.pause += CHECK_PAUSE_PER_OBJECT * u32::try_from(objects).unwrap_or(u32::MAX);
-                self.checks.is_verified = true;
-                self.repair_backoff.record_success();
-            }
-            // A brief outage of the store is not worth a base backup.
-            Ok(Verdict::Broken(reason)) if is_current && self.checks.is_verified && !was_suspect => {
-                (self.checks.is_suspect, self.checks.obstacle) = (true, Some(reason));
-            }
-            Ok(Verdict::Broken(reason)) if is_current => {
-                tracing::warn!(reason, "backup: the newest state cannot be restored; writing a new base backup");
-                self.require_base(&reason);
-                self.base_backoff.not_before = self.base_backoff.not_before.max(self.repair_backoff.not_before);
-                self.repair_backoff.record_failure(self.checks.last_at);
-            }
-            Ok(Verdict::Broken(_)) | Err(_) => {}
-        }
-    }
-
     fn base(&self) -> Option<&BaseBackup> {
         self.progress.as_ref()?.base.as_ref()
     }
@@ -335,7 +296,8 @@ impl Uploader {
     async fn drive_base_backup(&mut self) {
         if let Some((key_id, base)) = self.base_task.take_if(|(_, task)| task.is_finished()) {
             match base.await.unwrap_or_else(|error| Err(io::Error::other(error))) {
-                Ok(base) => {
+                Ok(UploadedBase { base, receipt, expiry }) => {
+                    self.on_expiry(expiry);
                     if self.base_backoff.record_success() {
                         tracing::info!("backup: base backups have recovered");
                     }
@@ -344,7 +306,7 @@ impl Uploader {
                         && base.index + 1 >= progress.contiguous_from
                         && key_id == self.key_id
                     {
-                        self.checks.checker = ChainChecker::after_upload(&base);
+                        self.checks.checker = ChainChecker::after_upload(&base, receipt);
                         (self.checks.is_verified, self.checks.breakage) = (true, None);
                         progress.uploaded.clear();
                         progress.base = Some(base);
@@ -352,7 +314,7 @@ impl Uploader {
                 }
                 Err(error) => {
                     let now = self.now();
-                    if self.base_backoff.record_failure(now) {
+                    if self.base_backoff.record_failure(now, RETRY_INTERVAL_MAX) {
                         tracing::warn!(%error, "backup: failed to write a base backup; retrying");
                     }
                     self.context.node.meter().metrics.backup.failures.inc();
@@ -373,9 +335,43 @@ impl Uploader {
         }
     }
 
+    /// Retries a failed expiry.
+    async fn drive_expiry(&mut self) {
+        if let Some(task) = self.expiry_task.take_if(|task| task.is_finished()) {
+            let result = task.await.map_err(io::Error::other).flatten();
+            self.on_expiry(result);
+        }
+        let is_due = self.expiry_backoff.failures > 0 && self.now() >= self.expiry_backoff.not_before;
+        if is_due
+            && self.expiry_task.is_none()
+            && self.base_task.is_none()
+            && let Some(progress) = &self.progress
+        {
+            let context = self.context.clone();
+            let timeline = progress.timeline.clone();
+            self.expiry_task = Some(blocking::spawn(move || context.expire(&timeline)));
+        }
+    }
+
+    fn on_expiry(&mut self, result: io::Result<()>) {
+        let Err(error) = result else {
+            self.expiry_backoff.record_success();
+            self.expiry_error = None;
+            return;
+        };
+        let now = self.now();
+        if self.expiry_backoff.record_failure(now, EXPIRY_RETRY_INTERVAL_MAX) {
+            tracing::warn!(%error, "backup: failed to remove expired objects; retrying");
+            self.context.node.meter().metrics.backup.failures.inc();
+        }
+        if self.expiry_backoff.failures >= EXPIRY_FAILURES_MIN {
+            self.expiry_error = Some(format!("expired backups cannot be removed: {error}"));
+        }
+    }
+
     /// Returns the reason why the newest state may not be restorable, if one is known.
     fn problem(&self, unix_millis: u64) -> Option<String> {
-        let Checks { breakage, obstacle, task, last_at, pause, .. } = &self.checks;
+        let Checks { breakage, obstacle, .. } = &self.checks;
         if self.segment_backoff.failures > 0 || self.base_backoff.failures > 0 {
             return Some(self.upload_error.clone());
         }
@@ -387,9 +383,14 @@ impl Uploader {
         if delay.saturating_sub(self.context.options.log_interval) > DELAY_MAX {
             return Some(format!("the writes since {} have not been uploaded", timestamp::format(pending_since)));
         }
-        let limit = DELAY_MAX + *pause + Duration::from_secs(self.base()?.bytes / READ_BYTES_PER_SECOND_MIN);
-        let is_overdue = task.as_ref().is_some_and(|(_, task)| !task.is_finished()) && self.now() > *last_at + limit;
-        is_overdue.then(|| format!("a check of the backups has not finished within {} s", limit.as_secs()))
+        if let Some(limit) = self.exceeded_check_limit() {
+            return Some(format!("a check of the backups has not finished within {} s", limit.as_secs()));
+        }
+        let foreign = self.progress.as_ref()?.foreign_timeline.as_ref()?;
+        Some(format!(
+            "restores need a timeline's name, because {foreign} has another cluster ID: move the timelines of \
+             that ID elsewhere, or give this cluster its own location"
+        ))
     }
 
     /// Updates the backup metrics and the status shown by the HTTP endpoints.
@@ -397,8 +398,15 @@ impl Uploader {
         let (metrics, now) = (&self.context.node.meter().metrics.backup, self.context.node.meter().clock.unix_millis());
         let seconds = |millis: u64| i64::try_from(millis / 1000).unwrap_or(i64::MAX);
         let base = self.base().filter(|_| self.checks.is_verified && self.key_id == self.context.store.key_id());
-        self.status.set(base.map(|base| base.unix_millis), self.problem(now));
-        metrics.set_healthy(self.status.report(true, now).is_ok());
+        let problem = self.problem(now);
+        let is_unchecked = self.progress.is_none() || (self.base().is_some() && !self.checks.is_verified);
+        // A chain that has yet to be read is neither healthy nor broken.
+        if problem.is_some() || !is_unchecked {
+            let is_recent = base.is_some_and(|base| !self.status.is_overdue(base.unix_millis, now));
+            metrics.set_healthy(problem.is_none() && is_recent);
+        }
+        metrics.expiry_failing.set(self.expiry_error.is_some().into());
+        self.status.set(base.map(|base| base.unix_millis), problem.or_else(|| self.expiry_error.clone()));
         if let Some((base, progress)) = base.zip(self.progress.as_ref()) {
             metrics.snapshot_time.set(seconds(base.unix_millis));
             // Segments that end before the base backup cannot be restored without an earlier one.
@@ -410,8 +418,8 @@ impl Uploader {
 
 impl Backoff {
     /// Records a failure. Returns true if it is the first in a row.
-    fn record_failure(&mut self, now: Duration) -> bool {
-        self.not_before = now + RETRY_INTERVAL_MAX.min(RETRY_INTERVAL * 2_u32.saturating_pow(self.failures));
+    fn record_failure(&mut self, now: Duration, interval_max: Duration) -> bool {
+        self.not_before = now + interval_max.min(RETRY_INTERVAL * 2_u32.saturating_pow(self.failures));
         self.failures = self.failures.saturating_add(1);
         self.failures == 1
     }
@@ -426,25 +434,6 @@ impl UploadContext {
     async fn sleep_until_tick(&self) {
         tokio::time::sleep(self.node.meter().clock.until_next(TICK_INTERVAL.min(self.options.log_interval))).await;
     }
-
-    /// Checks that a restore of the newest state would select `chain` and could read it. Blocks.
-    fn check_chain(&self, checker: &mut ChainChecker, chain: &Chain, elapsed: Duration) -> io::Result<Verdict> {
-        let catalog = checker.list(&self.store, chain)?;
-        if let Err(reason) = checker.check(&self.store.with_current_key_only(), &catalog, chain, elapsed) {
-            return Ok(Verdict::Broken(reason));
-        }
-        let cluster_id = self.node.status().cluster_id;
-        let mut own = catalog.timelines.iter().filter(|timeline| timeline.cluster_id == cluster_id);
-        match own.rfind(|timeline| !timeline.bases.is_empty()).filter(|newest| newest.name != chain.timeline) {
-            Some(newest) if self.resume(newest).is_some() => Ok(Verdict::Superseded),
-            Some(newest) => Err(io::Error::other(format!(
-                "restores select the newer timeline {}, which another cluster with this ID wrote: give that cluster \
-                 its own location, and move the timeline there",
-                newest.name
-            ))),
-            None => Ok(Verdict::Intact(catalog.timelines.iter().map(|timeline| timeline.segments.len()).sum())),
-        }
-    }
 }
 
 #[cfg(test)]
@@ -456,7 +445,7 @@ mod tests {
         let mut backoff = Backoff::default();
         let mut delays = Vec::new();
         for number in 0..9 {
-            assert_eq!(backoff.record_failure(Duration::ZERO), number == 0);
+            assert_eq!(backoff.record_failure(Duration::ZERO, RETRY_INTERVAL_MAX), number == 0);
             delays.push(backoff.not_before.as_secs());
         }
         assert_eq!(delays, [5, 10, 20, 40, 80, 160, 300, 300, 300]);

@@ -1,0 +1,110 @@
+//! Notices that the volume of a backup directory is not mounted. Backups would otherwise go to the
+//! disk beneath the mount point, and pass every check. The uploader calls this before each job.
+//!
+//! Each member records the volume in `member/backup-volume`, as a JSON object with the fields of
+//! [`Volume`].
+
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::catalog::parse_timeline;
+use crate::config::Config;
+use crate::storage::fs::{self, Disk, RealDisk};
+use crate::storage::write_gate::WriteGate;
+
+/// The file system that holds a backup directory.
+#[derive(Deserialize, PartialEq, Serialize)]
+struct Volume {
+    dir: String,
+    mount_point: String,
+    device: u64,
+}
+
+/// Compares the volume of the backup directory with the recorded one.
+pub struct VolumeGuard {
+    dir: PathBuf,
+    record: PathBuf,
+    /// True after a failure to write the record was logged. The lock also serializes the writes.
+    has_warned: Mutex<bool>,
+}
+
+impl VolumeGuard {
+    /// Returns `None` unless the member has both a data directory and a backup directory.
+    pub fn new(config: &Config) -> Option<Self> {
+        let dir = config.backup.url.strip_prefix("file://").map(Path::new).or(config.backup.dir.as_deref())?;
+        let record = config.data_dir.as_ref()?.join("member/backup-volume");
+        Some(Self { dir: dir.components().collect(), record, has_warned: Mutex::new(false) })
+    }
+
+    /// Checks the volume, and records it if it is new. Blocks.
+    ///
+    /// # Errors
+    /// Fails if the recorded volume is gone, or the record is unreadable.
+    pub fn check(&self, write_gate: &WriteGate) -> io::Result<()> {
+        // Reading the directory comes first, because it triggers an automount.
+        let has_backups = self.has_backups();
+        // The store reports a path that cannot be resolved.
+        let Some(current) = self.current() else { return Ok(()) };
+        let recorded = self.recorded().map_err(|error| {
+            io::Error::other(format!("cannot read {}: {error}; remove that file", self.record.display()))
+        })?;
+        if let Some(recorded) = recorded.filter(|recorded| recorded.dir == current.dir) {
+            if recorded == current {
+                return Ok(());
+            }
+            if recorded.is_gone(&current, has_backups) {
+                return Err(io::Error::other(format!(
+                    "the backup volume is not mounted at {}: mount it, or remove {} to accept the disk that now \
+                     holds {}",
+                    recorded.mount_point,
+                    self.record.display(),
+                    current.dir
+                )));
+            }
+        }
+        let content = serde_json::to_vec(&current)?;
+        let mut has_warned = self.has_warned.lock();
+        let _guard = write_gate.enter()?;
+        // A full data disk must not stop the backups.
+        if let Err(error) = fs::replace(&RealDisk, &self.record, &content)
+            && !std::mem::replace(&mut *has_warned, true)
+        {
+            tracing::warn!(%error, path = %self.record.display(), "backup: failed to record the volume; retrying");
+        }
+        Ok(())
+    }
+
+    fn has_backups(&self) -> bool {
+        let mut entries = std::fs::read_dir(&self.dir).into_iter().flatten().map_while(Result::ok);
+        entries.any(|entry| entry.file_name().to_str().and_then(parse_timeline).is_some())
+    }
+
+    fn current(&self) -> Option<Volume> {
+        let dir = std::path::absolute(&self.dir).ok()?;
+        let mount_point = RealDisk.mount_point(&dir)?;
+        let device = mount_point.metadata().ok()?.dev();
+        Some(Volume { dir: dir.display().to_string(), mount_point: mount_point.display().to_string(), device })
+    }
+
+    fn recorded(&self) -> io::Result<Option<Volume>> {
+        match fs::read(&RealDisk, &self.record) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            content => Ok(Some(serde_json::from_slice(&content?)?)),
+        }
+    }
+}
+
+impl Volume {
+    fn is_gone(&self, current: &Self, has_backups: bool) -> bool {
+        if self.mount_point == current.mount_point {
+            // A container sees a mount point even if its host has not mounted the volume. Device
+            // numbers alone prove nothing, because a reboot may change them.
+            return self.device != current.device && !has_backups;
+        }
+        Path::new(&self.mount_point).starts_with(&current.mount_point)
+    }
+}
