@@ -157,11 +157,13 @@ impl UploadContext {
         let is_loss = |error: &io::Error| {
             !is_key_error(error) && matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::NotFound)
         };
+        // In a directory, the same errors may come from a bad block, which no retry fixes.
+        let is_outage = |error: &io::Error| self.store.is_metered() && is_transient(error) && !is_key_error(error);
         for last in timeline.segments.iter().rev().take(UNREADABLE_SEGMENTS_MAX) {
             let read = self.store.get(&last.name).and_then(|bytes| segment::decode(bytes).map_err(corrupt));
             let next_index = match read {
                 Ok(records) if self.log_matches_records(&records) => last.last + 1,
-                Err(error) if is_transient(&error) && !is_key_error(&error) => return Err(error),
+                Err(error) if is_outage(&error) => return Err(error),
                 // A retired key or an archived segment must not stop the backups for good. Nothing
                 // shows that the segment is intact, so its entries are uploaded again.
                 Err(error) if !is_loss(&error) && self.log_matches_name(last) => {
