@@ -38,6 +38,15 @@ struct Held {
     redirect: Option<String>,
     /// The request line and headers of every request.
     heads: Vec<String>,
+    rejection: Option<Rejection>,
+}
+
+/// A status for the next `count` requests of a method whose request lines or headers contain `text`.
+pub struct Rejection {
+    pub method: &'static str,
+    pub text: &'static str,
+    pub status: &'static str,
+    pub count: usize,
 }
 
 /// Handle to a mock server that runs until the process exits.
@@ -91,6 +100,10 @@ impl BucketServer {
     /// Makes one in `one_in` requests fail. 0 disables fault injection.
     pub fn fail_one_in(&self, one_in: u64) {
         self.held.lock().one_in = one_in;
+    }
+
+    pub fn reject(&self, rejection: Option<Rejection>) {
+        self.held.lock().rejection = rejection;
     }
 
     pub fn set_quirks(&self, quirks: Quirks) {
@@ -235,6 +248,14 @@ impl Held {
     fn answer(&mut self, request: Request, tears: bool) -> Answer {
         let Request { head, method, path, query, from, mut body } = request;
         self.heads.push(head.clone());
+        if let Some(rejection) = &mut self.rejection
+            && rejection.count > 0
+            && rejection.method == method
+            && head.contains(rejection.text)
+        {
+            rejection.count -= 1;
+            return Answer { status: rejection.status, headers: String::new(), body: Vec::new() };
+        }
         if let Some(url) = &self.redirect {
             let headers = format!("Location: {url}{}\r\n", head.split(' ').nth(1).unwrap());
             return Answer { status: "307 Temporary Redirect", headers, body: Vec::new() };

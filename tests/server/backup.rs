@@ -1,9 +1,11 @@
 //! End-to-end backup tests: point-in-time restore by revision and by time, across leader changes,
 //! crashes, corrupted files and backup store outages.
 
+mod compression;
 mod health;
 pub mod network;
 mod reading;
+mod requests;
 mod schedules;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,6 +3,7 @@
 
 use super::*;
 use crate::bucket_server::Quirks;
+use crate::members::metric;
 
 fn flip_last_byte(path: &Path) {
     let mut bytes = fs::read(path).unwrap();
@@ -169,4 +170,64 @@ async fn unconfirmed_uploads_stay_and_unlisted_ones_are_reported() {
 
     store.set_quirks(Quirks { has_partial_listings: true, ..Quirks::default() });
     until("an incomplete listing", async || member.log().contains("the store does not list it")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_timeline_of_another_cluster_id_fails_the_health_check() {
+    let backups = tempfile::tempdir().unwrap();
+    let store = DirectoryStore::new(backups.path(), DiskReserve::Off);
+    let name = BaseBackup::name("0000000000000007-20261219T010733.123Z", 1000, 1, 1);
+    store.put(&name, b"").unwrap();
+    let cluster = with_three_segments(quick(backups.path(), NEVER_AGAIN)).await;
+    assert_eq!(readyz(&cluster, "/backup").await, 503);
+    store.remove(&name).unwrap();
+    until("healthy backups", async || readyz(&cluster, "/backup").await == 200).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nothing_is_written_beneath_an_unmounted_volume() {
+    let scratch = tempfile::tempdir().unwrap();
+    let backups = scratch.path().canonicalize().unwrap().join("backups");
+    let flags = [format!("--backup-dir={}", backups.display()), "--backup-log-interval=20ms".to_owned()];
+    let mut member = Member::new(scratch.path(), "m").with(&flags);
+    member.start(&initial_cluster([&member]), "new");
+    until("a base backup", async || member.log().contains("backup written")).await;
+    member.stop().await;
+    fs::remove_dir_all(&backups).unwrap();
+
+    let path = member.data.join("member/backup-volume");
+    let mut other_device: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    other_device["device"] = u64::MAX.into();
+    let lost_mount =
+        include_str!("../../fixtures/backup-volume-1.json").replace("/mnt/backup", backups.to_str().unwrap());
+    for record in [lost_mount, other_device.to_string()] {
+        fs::write(&path, record).unwrap();
+        member.restart();
+        until("a failure", async || metric(&member, "kelson_backup_failures_total").await > Some(0.0)).await;
+        assert_eq!(metric(&member, "kelson_backup_healthy").await, Some(0.0));
+        member.stop().await;
+        assert!(member.log().contains("the backup volume is not mounted") && !backups.exists());
+    }
+    fs::remove_file(&path).unwrap();
+    member.restart();
+    until("healthy backups", async || metric(&member, "kelson_backup_healthy").await == Some(1.0)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_graceful_stop_of_all_members_uploads_the_last_writes() {
+    // On a busy machine, a shutdown may run out of time.
+    for _ in 0..5 {
+        let scratch = tempfile::tempdir().unwrap();
+        let backups = scratch.path().join("backups");
+        let flags = [format!("--backup-dir={}", backups.display()), "--backup-log-interval=1h".to_owned()];
+        let mut members = ["a", "b", "c"].map(|name| Member::new(scratch.path(), name).with(&flags));
+        crate::processes::start_all(&mut members).await;
+        until("a base backup", async || members.iter().any(|member| member.log().contains("backup written"))).await;
+        let (revision, _) = members[0].client().put("key", "last").await;
+        futures_util::future::join_all(members.iter_mut().map(Member::stop)).await;
+        if newest_hash(&backups).unwrap().revision == revision {
+            return;
+        }
+    }
+    panic!("no shutdown uploaded the last write");
 }
