@@ -147,7 +147,8 @@ pub(in crate::config) fn check_empty_flags(builder: &mut ConfigBuilder, valued: 
 /// Warns about settings that tune a protection that is off. They would not have turned it on, and
 /// templates set them regardless, so they are no error.
 pub(in crate::config) fn check_dependents(builder: &mut ConfigBuilder) {
-    let is_backup_tuned = builder.config.backup != Backup::default();
+    let is_backup_tuned =
+        builder.config.backup != Backup::default() || builder.config.feature_gates.compresses_base_backups;
     let is_audit_tuned = builder.config.audit_log != AuditLog::default();
     for (protection, is_tuned) in [(BACKUPS, is_backup_tuned), (AUDIT, is_audit_tuned)] {
         let is_dependent = |name: &&str| name.starts_with(protection.stem) && !protection.switches.contains(name);
