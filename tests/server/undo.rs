@@ -2,6 +2,9 @@
 //! also run on etcd if it is installed.
 
 mod archives;
+mod buckets;
+mod kubernetes;
+mod plans;
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -86,6 +89,70 @@ async fn contents(member: &Member) -> String {
 
 async fn compact(member: &Member, revision: i64) {
     member.kv().compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
+}
+
+/// Sums the samples whose name and labels start with `name`.
+async fn metric(member: &Member, name: &str) -> f64 {
+    let mut stream = TcpStream::connect(member.endpoint.trim_start_matches("http://")).await.unwrap();
+    stream.write_all(b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n").await.unwrap();
+    let mut text = String::new();
+    stream.read_to_string(&mut text).await.unwrap();
+    let samples = text.lines().filter(|line| line.starts_with(name));
+    samples.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).sum()
+}
+
+#[tokio::test]
+async fn history_opens_no_watch_on_a_large_etcd_unless_allowed() {
+    let Some(etcd) = tool("etcd") else { return skip("etcd is not installed") };
+    let member = Member::start_etcd(&etcd).await;
+    let shell = Shell::new(&member.endpoint);
+    write(&member, "a=1 -a").await;
+    for _ in 0..140 {
+        member.put("other", &"v".repeat(130_000)).await;
+    }
+    write(&member, "a=2 a=3 -a").await;
+    // A compaction commits the database, and so updates its reported size.
+    compact(&member, 1).await;
+    let watches = async || metric(&member, "grpc_server_started_total{grpc_method=\"Watch\"").await;
+    let searched = shell.expect("history a", 0, "5 changes").await;
+    shell.expect("history --prefix a", 1, "--allow-stall").await;
+    assert!(watches().await < 1.0);
+    assert_eq!(shell.expect("history a --allow-stall", 0, "").await, searched);
+    assert!(watches().await >= 1.0);
+}
+
+#[tokio::test]
+async fn history_of_a_prefix_lists_every_key_of_a_revision() {
+    for (shell, member) in products().await {
+        write(&member, "/a=1 /b=1 other=1 /a=2").await;
+        member.kv().delete_range(delete("/", "0")).await.unwrap();
+        let expected = "revision 2  \"/a\"  version 1  \"1\"\nrevision 3  \"/b\"  version 1  \"1\"\n\
+                        revision 5  \"/a\"  version 2  \"2\"\nrevision 6  \"/a\"  deleted\n\
+                        revision 6  \"/b\"  deleted\nSearched revisions 3 to 6: 5 changes\n";
+        assert_eq!(shell.expect("history --prefix / 3", 0, "").await, expected);
+        shell.expect("ctl snapshot save s.db", 0, "").await;
+        assert_eq!(shell.expect("history --prefix / 3 --from s.db", 0, "").await, expected);
+    }
+}
+
+#[tokio::test]
+async fn a_prefix_without_keys_is_not_reported_as_unchanged() {
+    let member = Member::start().await;
+    let shell = Shell::new(&member.endpoint);
+    write(&member, "/a=1").await;
+    shell.expect("undo --prefix /a --to 2", 0, "no key differs").await;
+    shell.expect("undo --prefix /b --to 2", 0, "no key has this prefix").await;
+    shell.expect("diff --prefix /b 2", 0, "no key has this prefix").await;
+}
+
+#[tokio::test]
+async fn a_rate_limit_slows_an_undo_down() {
+    let mut config = Config::for_test();
+    config.rate_limits.by_address = 20;
+    let member = Member::start_with(config).await;
+    member.kv().txn(then((0..50).map(|key| put_op(&format!("/{key}"), "1")).collect())).await.unwrap();
+    member.kv().delete_range(delete("/", "0")).await.unwrap();
+    Shell::new(&member.endpoint).expect("undo --prefix / --to 2 --apply", 0, "Applied: restore 50\n").await;
 }
 
 #[tokio::test]

@@ -14,12 +14,12 @@ use kelson::internal::backup::{self, timestamp};
 use super::{Shell, compact, contents, expect, products, write};
 use crate::common::{Member, until};
 
-fn timeline(dir: &Path) -> Option<Timeline> {
+pub(super) fn timeline(dir: &Path) -> Option<Timeline> {
     Catalog::read(&DirectoryStore::new(dir, DiskReserve::Off)).ok()?.timelines.pop()
 }
 
 /// Writes revisions 2 to 6, each compacted at once and backed up in a segment of its own.
-async fn backed_up_member(dir: &Path, mut config: Config) -> Member {
+pub(super) async fn backed_up_member(dir: &Path, mut config: Config) -> Member {
     config.backup.dir = Some(dir.to_owned());
     config.backup.log_interval = Duration::from_millis(20);
     let member = Member::start_with(config).await;
@@ -61,6 +61,19 @@ async fn encrypted_backups_reach_compacted_revisions_and_times() {
     let time = timestamp::format(segments.iter().find(|segment| segment.revision == 4).unwrap().unix_millis);
     shell.expect(format!("undo --prefix / --to {time} {from} --apply"), 0, "restore 1, keep 1").await;
     assert_eq!(contents(&member).await, "/a=2 /b=1 /c=1");
+}
+
+#[tokio::test]
+async fn history_prints_times_that_select_their_revisions() {
+    let dir = tempfile::tempdir().unwrap();
+    backed_up_member(dir.path(), Config::for_test()).await.shutdown().await;
+    let shell = Shell::new("unix:unused");
+    let from = format!("--from {}", dir.path().display());
+    let lines = shell.json(&format!("history --prefix / {from}")).await;
+    let time = lines[3]["time"].as_str().unwrap();
+    shell.expect(format!("history /a --readable {from}"), 0, &format!("revision 5  {time}  deleted")).await;
+    shell.expect(format!("diff --prefix / {time} {from}"), 0, "From revision 5 to 6").await;
+    shell.expect(format!("history /a 6 {time} {from}"), 1, "is after TO").await;
 }
 
 #[tokio::test]

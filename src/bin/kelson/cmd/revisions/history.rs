@@ -1,28 +1,48 @@
-//! `kelson history`: lists the versions of one key, including its deletions.
+//! `kelson history`: finds the versions and deletions of a key or a prefix, which `list` prints.
 
 use kelson::internal::backup::catalog::RestorePoint;
+use kelson::internal::state::{SharedBatch, View};
 use kelson::proto::Record;
-use serde_json::json;
 
 use super::archive::{self, Archive};
+use super::list::{List, Time};
 use super::live::{self, Events};
-use super::{FROM, INCOMPLETE, Keys, Output, failure, point_arg, record_json, warn};
-use crate::args::{Command, ExitError, Matches};
-use crate::common::{KEY_FILE, KMS, plural};
+use super::readable::{READABLE, Readable, SHOW_SECRETS};
+use super::scan::{PAGE_BYTES, PAGE_KEYS_MAX, Scan, Source};
+use super::server::{self, Server};
+use super::state::Step;
+use super::{FROM, Keys, Output, PREFIX, check_order, failure, point_arg, search, warn};
+use crate::args::{Command, ExitError, Matches, switch};
+use crate::common::{KEY_FILE, KMS};
 use crate::etcdctl::client::{Client, Settings};
+
+/// The largest etcd database whose history is watched without `--allow-stall`.
+const ETCD_WATCH_BYTES_MAX: i64 = 16 << 20;
+/// Limit on the revisions in which an absent key is looked for on etcd, unless FROM is given.
+const ETCD_PROBES_MAX: i64 = 1_000_000;
 
 /// The `history` command.
 pub const COMMAND: Command = Command {
     name: "history",
-    usage: "KEY [FROM [TO]]",
-    long: "Lists the versions and deletions of a key in a kelson or etcd cluster, oldest first. The list starts
-with the version that was current at revision FROM, by default the oldest revision that is not
-compacted. With --from, no cluster is contacted, and continuous backups also accept times.
+    usage: "KEY|--prefix PREFIX [FROM [TO]]",
+    long: "Lists the versions and deletions of a key or a prefix in a kelson or etcd cluster, oldest first. The
+list starts with the versions that were current at revision FROM, by default the oldest revision
+that is not compacted. With --from, no cluster is contacted. Continuous backups also accept times,
+and the readable format shows the time of each change in them.
 
 With --write-out json (-w json), prints one JSON object per line.",
     example: "  kelson history /app/config
+  kelson history --prefix /registry/deployments/shop/ --readable | less
   kelson history /app/config --from /backup/kelson 2026-12-19T01:00:00Z",
-    flags: &[FROM, KEY_FILE, KMS],
+    flags: &[
+        PREFIX,
+        FROM,
+        READABLE,
+        SHOW_SECRETS,
+        switch("allow-stall", "On etcd, use a watch, although etcd accepts no write while it reads its history."),
+        KEY_FILE,
+        KMS,
+    ],
     run: Some(|matches| Box::pin(run(matches))),
     ..Command::EMPTY
 };
@@ -31,108 +51,167 @@ struct Query {
     keys: Keys,
     from: Option<RestorePoint>,
     to: RestorePoint,
-    output: Output,
+    allows_stall: bool,
 }
 
 async fn run(matches: Matches) -> Result<(), ExitError> {
-    matches.reject_args_after(3).map_err(failure)?;
-    let key = matches.args.first().filter(|key| !key.is_empty());
-    let keys = Keys::single(key.ok_or_else(|| failure("missing required argument KEY"))?);
-    let (from, to) = (point_arg(&matches, 1, "FROM")?, point_arg(&matches, 2, "TO")?.unwrap_or(RestorePoint::Newest));
-    let settings = Settings::new(&matches).await?;
-    let query = Query { keys: keys.clone(), from, to, output: Output::new(&settings)? };
-    match matches.is_given(FROM.name) {
-        true => archive::read(&matches, &keys, |archive| list_archive(archive, query)).await,
-        false => list_cluster(&settings.client(&settings.endpoints).await?, query).await,
-    }
-}
-
-async fn list_cluster(client: &Client, Query { keys, from, to, output }: Query) -> Result<(), ExitError> {
-    let last = live::resolve(client, &keys, to).await?;
-    let first = match from {
-        Some(point) => live::resolve(client, &keys, point).await?,
-        None => live::oldest_revision(client, &keys, last).await?,
+    let is_prefix = matches.is_given(PREFIX.name);
+    let key_args = usize::from(!is_prefix);
+    matches.reject_args_after(key_args + 2).map_err(failure)?;
+    let keys = match matches.args.first() {
+        _ if is_prefix => Keys::prefix(&matches),
+        Some(key) if !key.is_empty() => Keys::single(key),
+        _ => return Err(failure("missing required argument KEY")),
     };
-    let mut list = List::new(first, last, output)?;
-    if let Some(record) = live::get(client, &keys.key, first).await? {
-        list.add(&record)?;
+    let from = point_arg(&matches, key_args, "FROM")?;
+    let to = point_arg(&matches, key_args + 1, "TO")?.unwrap_or(RestorePoint::Newest);
+    let settings = Settings::new(&matches).await?;
+    let query = Query { keys: keys.clone(), from, to, allows_stall: matches.is_on("allow-stall") };
+    let list = List::new(Output::new(&settings)?, Readable::new(&settings.matches), is_prefix);
+    match matches.is_given(FROM.name) {
+        true => archive::read(&matches, &keys, move |archive| list_archive(archive, &query, list)).await,
+        false => list_cluster(&settings.client(&settings.endpoints).await?, &query, list).await,
     }
-    // If the key exists, its last event ends the watch without a progress notification.
-    let end = live::get(client, &keys.key, last).await?.map_or(last, |record| record.mod_revision());
-    Events::after(first - 1, &keys, None).read_to(client, end, |record| list.add(record)).await?;
-    list.finish()
 }
 
-fn list_archive(mut archive: Archive, Query { keys, from, to, output }: Query) -> Result<(), ExitError> {
-    archive.select_timeline(to)?;
-    let revision = |point| archive.state(point).map(|state| state.revision);
-    let (first, last) = (from.map_or(Ok(1), revision)?, revision(to)?);
-    let mut list = List::new(first, last, output)?;
-    // The first revision that no state has covered yet.
-    let mut next = first;
-    archive.walk(first, last, &mut |view| {
-        if view.revision() < next {
-            return Ok(());
+async fn list_cluster(client: &Client, query: &Query, mut list: List) -> Result<(), ExitError> {
+    let keys = &query.keys;
+    let last = live::resolve(client, keys, query.to).await?;
+    let first = match query.from {
+        Some(point) => live::resolve(client, keys, point).await?,
+        None => live::oldest_revision(client, keys, last).await?,
+    };
+    check_order(first, last)?;
+    if let Server::Etcd { used_bytes } = server::identify(client).await?
+        && !query.allows_stall
+    {
+        if keys.is_single() {
+            return list_by_search(client, query, first, last, list).await;
         }
-        let start = next.max(view.compact_revision());
-        if from.is_none() && next == first {
-            list.first = start;
-        } else if start > next {
-            warn(&format!("revisions {next} to {} are missing from the backup", start - 1));
-            list.is_complete = false;
+        if used_bytes.is_none_or(|bytes| bytes > ETCD_WATCH_BYTES_MAX) {
+            return Err(failure(
+                "--prefix needs a watch, and etcd accepts no write while it reads its history for one: name a single \
+                 key, pass --from with a snapshot file, or pass --allow-stall with a recent FROM",
+            ));
         }
-        view.range(&keys.at(start)).map_err(failure)?.kvs.iter().try_for_each(|record| list.add(record))?;
-        let batches = view.history_of_keys(&[&keys.key], view.compact_revision().max(start - 1), last);
-        let batches = batches.expect("the range starts after the compacted revision");
-        next = view.revision() + 1;
-        batches.iter().flat_map(|batch| &batch.changes).try_for_each(|change| list.add(&change.record))
-    })?;
-    list.finish()
+    }
+    let mut scan = Scan::new(keys, Source::Cluster(client, first));
+    while let Some(record) = scan.next().await? {
+        list.add(record.mod_revision(), record.key(), Some(&record))?;
+    }
+    // If a single key exists, its last event ends the watch without a progress notification.
+    let newest = if keys.is_single() { live::get(client, &keys.key, last).await? } else { None };
+    let end = newest.map_or(last, |record| record.mod_revision());
+    let add = |record: &Record| match is_listed(record.mod_revision(), record.version() == 0, first, last) {
+        true => list.add_event(record),
+        false => Ok(()),
+    };
+    Events::after(first - 1, keys, None).read_to(client, end, add).await?;
+    list.finish(first, last)
 }
 
-/// Prints each version once, although a range read and the events after it may overlap.
-struct List {
+/// Returns true for a change that is in range, and that a read of the keys at `first` does not show.
+fn is_listed(revision: i64, is_deletion: bool, first: i64, last: i64) -> bool {
+    revision <= last && (revision > first || (revision == first && is_deletion))
+}
+
+async fn list_by_search(
+    client: &Client,
+    query: &Query,
     first: i64,
     last: i64,
-    output: Output,
-    printed_revision: i64,
-    count: u64,
-    is_complete: bool,
+    mut list: List,
+) -> Result<(), ExitError> {
+    let key = &query.keys.key;
+    let probes_max = if query.from.is_some() { i64::MAX } else { ETCD_PROBES_MAX };
+    let found = search::changes(client, &query.keys, first, last, probes_max).await?;
+    for revision in found.revisions.into_iter().rev() {
+        list.add(revision, key, live::get(client, key, revision.max(first)).await?.as_ref())?;
+    }
+    if found.first > first {
+        warn(&format!("the search stopped at revision {}: to search all revisions, pass {first} as FROM", found.first));
+        list.is_complete = false;
+    }
+    list.finish(found.first, last)
 }
 
-impl List {
-    fn new(first: i64, last: i64, output: Output) -> Result<Self, ExitError> {
-        if first > last {
-            return Err(failure(format!("FROM (revision {first}) is after TO (revision {last})")));
+fn list_archive(mut archive: Archive, query: &Query, list: List) -> Result<(), ExitError> {
+    let mut reader = ArchiveReader { keys: &query.keys, list, first: None, last: 0 };
+    archive.walk(query.from, query.to, &mut |step| reader.visit(step))?;
+    reader.list.finish(reader.first.unwrap_or(reader.last), reader.last)
+}
+
+/// Lists the changes in the successive states of an archive.
+struct ArchiveReader<'a> {
+    keys: &'a Keys,
+    list: List,
+    /// The revisions that have been covered so far.
+    first: Option<i64>,
+    last: i64,
+}
+
+impl ArchiveReader<'_> {
+    fn visit(&mut self, step: Step<'_>) -> Result<(), ExitError> {
+        match step {
+            Step::Loaded { view, first, last, unix_millis } if last > self.last => {
+                self.list.time = unix_millis.map(Time::Before);
+                self.add_view(view, first, last)?;
+                self.last = last;
+            }
+            Step::Replayed { store, unix_millis } if store.revision() > self.last => {
+                self.list.time = Some(Time::At(unix_millis));
+                match store.history(self.last, store.revision(), usize::MAX, usize::MAX) {
+                    Ok(batches) => self.add_batches(&batches, self.last, store.revision())?,
+                    Err(_) => self.add_view(&store.view(), 1, store.revision())?,
+                }
+                self.last = store.revision();
+            }
+            _ => {}
         }
-        Ok(Self { first, last, output, printed_revision: 0, count: 0, is_complete: true })
+        Ok(())
     }
 
-    fn add(&mut self, record: &Record) -> Result<(), ExitError> {
-        let revision = record.mod_revision();
-        if revision <= self.printed_revision || revision > self.last {
-            return Ok(());
+    /// Adds the revisions in `first..=last` that `view` retains and that are not yet covered.
+    fn add_view(&mut self, view: &View, first: i64, last: i64) -> Result<(), ExitError> {
+        let next = self.last + 1;
+        let first = first.max(next).max(view.compact_revision());
+        if self.first.is_some() && first > next {
+            warn(&format!("revisions {next} to {} are missing from the backup", first - 1));
+            self.list.is_complete = false;
         }
-        self.printed_revision = revision;
-        self.count += 1;
-        match record.version() {
-            0 => self.output.print(
-                || format!("revision {revision}  deleted"),
-                || json!({ "type": "delete", "revision": revision }),
-            ),
-            version => self.output.print(
-                || format!("revision {revision}  version {version}  {}", self.output.value_and_lease(record)),
-                || json!({ "type": "put", "revision": revision, "kv": record_json(record) }),
-            ),
+        self.first.get_or_insert(first);
+
+        let mut rest = Some(self.keys.clone());
+        while let Some(keys) = rest {
+            let page = view.page(&keys.at(first), PAGE_KEYS_MAX, PAGE_BYTES).map_err(failure)?;
+            for record in page.records.iter().filter(|record| record.mod_revision() >= next) {
+                self.list.add(record.mod_revision(), record.key(), Some(record))?;
+            }
+            rest = page.next.map(|key| Keys { key: key.to_vec().into(), ..keys });
         }
+
+        if self.keys.is_single() {
+            let batches = view.history_of_keys(&[&self.keys.key], view.compact_revision().max(first - 1), last);
+            return self.add_batches(&batches.expect("the range starts after the compacted revision"), first, last);
+        }
+        for item in view.read_records() {
+            let (version, record) = item.map_err(failure)?;
+            if self.keys.contains(record.key()) && is_listed(version.main, version.is_tombstone, first, last) {
+                self.list.add(version.main, record.key(), (!version.is_tombstone).then_some(&record))?;
+            }
+        }
+        Ok(())
     }
 
-    fn finish(self) -> Result<(), ExitError> {
-        let Self { first, last, output, count, is_complete, .. } = self;
-        output.print(
-            || format!("Searched revisions {first} to {last}: {}", plural(count, "change")),
-            || json!({ "type": "summary", "from": first, "to": last, "changes": count, "complete": is_complete }),
-        )?;
-        if is_complete { Ok(()) } else { Err(ExitError::new(INCOMPLETE, "the list may lack versions")) }
+    fn add_batches(&mut self, batches: &[SharedBatch], first: i64, last: i64) -> Result<(), ExitError> {
+        for batch in batches {
+            for record in batch.changes.iter().map(|change| &change.record) {
+                let is_deletion = record.version() == 0;
+                if self.keys.contains(record.key()) && is_listed(batch.revision, is_deletion, first, last) {
+                    self.list.add(batch.revision, record.key(), (!is_deletion).then_some(record))?;
+                }
+            }
+        }
+        Ok(())
     }
 }

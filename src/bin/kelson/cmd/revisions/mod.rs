@@ -2,11 +2,22 @@
 //! snapshot file. They use only etcd's public API. This file has their shared arguments and output.
 
 mod archive;
+mod backoff;
+mod deletions;
 pub mod diff;
 pub mod history;
+mod list;
 mod live;
+mod metadata;
+mod namespace;
 mod plan;
+mod readable;
+mod replay;
 mod scan;
+mod scope;
+mod search;
+mod server;
+mod state;
 pub mod undo;
 mod writer;
 
@@ -26,7 +37,7 @@ use crate::args::{ExitError, Flag, Matches, option, print, print_stderr};
 use crate::common::{is_json, json_line};
 use crate::etcdctl::client::Settings;
 
-const PREFIX: Flag = option("prefix", "PREFIX", "Prefix of the keys. '' selects all keys.").required();
+const PREFIX: Flag = option("prefix", "PREFIX", "Prefix of the keys. '' selects all keys.");
 const FROM: Flag = option(
     "from",
     "LOCATION",
@@ -50,13 +61,16 @@ impl Keys {
 
     /// Reads `--prefix`.
     fn prefix(matches: &Matches) -> Self {
-        // The parser replaces invalid UTF-8 in flag values, so recover the original bytes.
-        let text = matches.text(PREFIX.name);
-        let args = std::env::args_os().map(OsStringExt::into_vec);
-        let mut values = args.map(|arg| arg.strip_prefix(b"--prefix=").unwrap_or(&arg).to_vec());
-        let prefix = values.rfind(|value| String::from_utf8_lossy(value) == text).unwrap_or_else(|| text.into());
-        let range_end = kelson::client::prefix_end(&prefix);
-        Self { key: if prefix.is_empty() { vec![0] } else { prefix }.into(), range_end }
+        Self::starting_with(&prefix_bytes(matches))
+    }
+
+    fn starting_with(prefix: &[u8]) -> Self {
+        let key = Bytes::copy_from_slice(if prefix.is_empty() { &[0] } else { prefix });
+        Self { key, range_end: kelson::client::prefix_end(prefix) }
+    }
+
+    fn is_single(&self) -> bool {
+        self.range_end.is_empty()
     }
 
     fn contains(&self, key: &[u8]) -> bool {
@@ -70,6 +84,21 @@ impl Keys {
     fn at(&self, revision: i64) -> RangeRequest {
         RangeRequest { key: self.key.clone(), range_end: self.range_end.clone(), revision, ..Default::default() }
     }
+}
+
+/// Returns the original bytes of `--prefix`, in which the parser replaces invalid UTF-8.
+fn prefix_bytes(matches: &Matches) -> Vec<u8> {
+    let text = matches.text(PREFIX.name);
+    let args = std::env::args_os().map(OsStringExt::into_vec);
+    let mut values = args.map(|arg| arg.strip_prefix(b"--prefix=").unwrap_or(&arg).to_vec());
+    values.rfind(|value| String::from_utf8_lossy(value) == text).unwrap_or_else(|| text.into())
+}
+
+fn check_order(first: i64, last: i64) -> Result<(), ExitError> {
+    if first > last {
+        return Err(failure(format!("FROM (revision {first}) is after TO (revision {last})")));
+    }
+    Ok(())
 }
 
 /// Parses the revision or time that the usage calls `name`.

@@ -1,57 +1,243 @@
-//! Remembers an `undo` plan between runs. Otherwise adding `--apply`, or repeating the
-//! command, would plan again and overwrite writes that the operator has never seen.
+//! Remembers `undo` plans between runs, and selects the one that `--apply` may run. Otherwise
+//! adding `--apply`, or repeating the command, would plan again and overwrite writes that the
+//! operator has never seen.
+//!
+//! A plan is a JSON file, named after the cluster, the keys and `--to` as typed. The first release
+//! with plans wrote no `details`, and ignores them:
+//!
+//! ```text
+//! {"to":4,"planned_at":9,"details":{"scope":{"prefix":[47],"namespace":null},"unix_millis":1,"is_finished":false}}
+//! ```
 
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::{env, fs};
 
+use kelson::internal::backup::catalog::RestorePoint;
+use kelson::internal::backup::timestamp;
+use kelson::internal::base::clock::Clock;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-use super::{Keys, base64, failure};
+use super::scope::Scope;
+use super::{base64, failure, warn};
 use crate::args::ExitError;
 
-/// The two points that determine a plan's writes. Stored as JSON.
-#[derive(Serialize, Deserialize)]
+/// A plan for a relative time is valid for as long as that time lies back, within these bounds.
+const VALID_MILLIS_MIN: u64 = 60_000;
+const VALID_MILLIS_MAX: u64 = 15 * 60_000;
+/// An older plan belongs to another incident, and no longer suggests a typing error.
+const PENDING_MILLIS_MAX: u64 = 24 * 3_600_000;
+
+/// The two points that determine a plan's writes.
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Plan {
     /// The revision that `--to` selected.
     pub to: i64,
     /// The cluster's revision when the plan was made.
     pub planned_at: i64,
+    details: Option<Details>,
 }
 
-/// The path of a plan, or `None` if the user has no home directory.
-pub(super) struct PlanFile(Option<PathBuf>);
+#[derive(Clone, Serialize, Deserialize)]
+struct Details {
+    scope: Scope,
+    /// The time at which the plan was made, or finished.
+    unix_millis: u64,
+    is_finished: bool,
+}
 
-impl PlanFile {
-    pub fn new(cluster_id: u64, keys: &Keys, to: &str) -> Self {
-        let hash = digest(&SHA256, [&base64(&keys.key), &base64(&keys.range_end), to].join(" ").as_bytes());
-        let name: String = hash.as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect();
-        let dir = |variable| env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute());
-        let state_dir = dir("XDG_STATE_HOME").or_else(|| Some(env::home_dir()?.join(".local/state")));
-        Self(state_dir.map(|dir| dir.join(format!("kelson/undo-{cluster_id:016x}-{name}.json"))))
+impl Plan {
+    pub fn is_finished(&self) -> bool {
+        self.details.as_ref().is_some_and(|details| details.is_finished)
     }
 
-    pub fn load(&self) -> Result<Option<Plan>, ExitError> {
-        let Some(path) = &self.0 else { return Ok(None) };
-        match fs::read(path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
-            Ok(plan) => Ok(Some(plan)),
-            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(None),
-            Err(error) => Err(failure(format!(
-                "cannot read the plan in {}: {error}; pass --planned-at, or plan again without --apply",
-                path.display()
-            ))),
+    /// Returns the flags that select this plan on any machine.
+    pub fn flags(&self) -> String {
+        format!("--to {} --planned-at {} --apply", self.to, self.planned_at)
+    }
+}
+
+/// The saved plans of one cluster, from the view of one command.
+pub(super) struct Plans<'a> {
+    /// `None` if the user has no home directory.
+    dir: Option<PathBuf>,
+    /// The start of the file names of the cluster's plans.
+    stem: String,
+    /// The file name of this command's plan.
+    name: String,
+    scope: &'a Scope,
+    is_relative: bool,
+}
+
+impl<'a> Plans<'a> {
+    pub fn new(cluster_id: u64, scope: &'a Scope, to: &str) -> Self {
+        let keys = scope.keys();
+        let mut words = vec![base64(&keys.key), base64(&keys.range_end), to.to_owned()];
+        words.extend(scope.namespace.clone());
+        let hash = digest(&SHA256, words.join(" ").as_bytes());
+        let hash: String = hash.as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect();
+        let state_dir = env::var_os("XDG_STATE_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
+        let dir = state_dir.or_else(|| Some(env::home_dir()?.join(".local/state"))).map(|dir| dir.join("kelson"));
+        let stem = format!("undo-{cluster_id:016x}-");
+        Self { dir, name: format!("{stem}{hash}.json"), stem, scope, is_relative: to.trim_end().ends_with("ago") }
+    }
+
+    /// Creates a plan without saving it.
+    pub fn create(&self, to: i64, planned_at: i64) -> Plan {
+        Plan { to, planned_at, details: Some(self.details(false)) }
+    }
+
+    fn details(&self, is_finished: bool) -> Details {
+        Details { scope: self.scope.clone(), unix_millis: Clock::system().unix_millis(), is_finished }
+    }
+
+    /// Returns the plan that `--apply` refers to, or `None` if it may plan and apply at once.
+    ///
+    /// # Errors
+    /// Fails if the plan is outdated, or if the operator seems to mean another plan.
+    pub fn select(&self, point: RestorePoint) -> Result<Option<Plan>, ExitError> {
+        let own = match (self.load()?, point) {
+            (Some(plan), RestorePoint::Time(millis)) if self.is_relative => check_relative(plan, millis)?,
+            (own, _) => own,
+        };
+        if own.is_some() {
+            return Ok(own);
+        }
+        let pending = self.pending()?;
+        // A plan for a time prints its revision, which selects the same plan.
+        let is_same = |(plan, details): &&(Plan, Details)| {
+            details.scope == *self.scope && point == RestorePoint::Revision(plan.to)
+        };
+        match (pending.iter().rfind(is_same), pending.last()) {
+            (Some((plan, _)), _) => Ok(Some(plan.clone())),
+            (None, Some((plan, details))) => Err(self.typing_error(plan, details)),
+            (None, None) => Ok(None),
         }
     }
 
+    /// Fails if `--planned-at` names a plan that showed only some of the selected keys.
+    pub fn check_explicit(&self, planned_at: i64) -> Result<(), ExitError> {
+        // This flag is the remedy for plans that cannot be read.
+        let mut named = self.pending().unwrap_or_default();
+        named.retain(|(plan, _)| plan.planned_at == planned_at);
+        let is_reviewed = named.iter().any(|(_, details)| details.scope.covers(self.scope));
+        match named.last() {
+            Some((plan, details)) if !is_reviewed => Err(self.typing_error(plan, details)),
+            _ => Ok(()),
+        }
+    }
+
+    fn typing_error(&self, plan: &Plan, details: &Details) -> ExitError {
+        failure(format!(
+            "no plan matches {} with this --to, but a similar plan of {} has not been applied: to apply that plan, pass \
+             {} {}; otherwise review this command first, without --apply",
+            self.scope,
+            timestamp::format(details.unix_millis),
+            details.scope,
+            plan.flags()
+        ))
+    }
+
+    /// Returns the recent unfinished plans that overlap this command's keys, oldest first.
+    fn pending(&self) -> Result<Vec<(Plan, Details)>, ExitError> {
+        let all = self.list().map_err(|error| failure(format!("cannot list the plans: {error}; pass --planned-at")))?;
+        let mut pending: Vec<_> = all.into_iter().filter_map(|(_, plan)| Some((plan.clone(), plan.details?))).collect();
+        pending.retain(|(_, details)| {
+            !details.is_finished
+                && details.scope.overlaps(self.scope)
+                && age_millis(details.unix_millis) < PENDING_MILLIS_MAX
+        });
+        pending.sort_by_key(|(_, details)| details.unix_millis);
+        Ok(pending)
+    }
+
+    fn load(&self) -> Result<Option<Plan>, ExitError> {
+        let Some(path) = self.dir.as_ref().map(|dir| dir.join(&self.name)) else { return Ok(None) };
+        unless_absent(read(&path)).map_err(|error| {
+            failure(format!(
+                "cannot read the plan in {}: {error}; pass --planned-at, or plan again without --apply",
+                path.display()
+            ))
+        })
+    }
+
+    /// Returns the cluster's plans with their file names.
+    fn list(&self) -> io::Result<Vec<(String, Plan)>> {
+        let mut plans = Vec::new();
+        let Some(dir) = &self.dir else { return Ok(plans) };
+        for entry in unless_absent(fs::read_dir(dir))?.into_iter().flatten() {
+            let name = entry?.file_name().to_string_lossy().into_owned();
+            if name.starts_with(&self.stem) {
+                match read(&dir.join(&name)) {
+                    Ok(plan) => plans.push((name, plan)),
+                    Err(error) => warn(&format!("ignoring the plan in {}: {error}", dir.join(name).display())),
+                }
+            }
+        }
+        Ok(plans)
+    }
+
     pub fn save(&self, plan: &Plan) -> io::Result<()> {
-        let path = self.0.as_ref().ok_or_else(|| io::Error::other("no home directory"))?;
-        let dir = path.parent().expect("the path ends in a file name");
+        self.write(&self.name, plan)
+    }
+
+    /// Marks `plan` as finished, under every `--to` that has selected its revision.
+    pub fn finish(&self, plan: &Plan) -> io::Result<()> {
+        let finished = Plan { details: Some(self.details(true)), ..*plan };
+        for (name, other) in self.list()? {
+            let is_same = other.to == plan.to && other.planned_at <= plan.planned_at && !other.is_finished();
+            if name == self.name || (is_same && other.details.is_some_and(|details| details.scope == *self.scope)) {
+                self.write(&name, &finished)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn write(&self, name: &str, plan: &Plan) -> io::Result<()> {
+        let dir = self.dir.as_ref().ok_or_else(|| io::Error::other("no home directory"))?;
         fs::create_dir_all(dir)?;
         let mut file = tempfile::NamedTempFile::new_in(dir)?;
         file.write_all(&serde_json::to_vec(plan)?)?;
         file.as_file().sync_all()?;
-        file.persist(path)?;
+        file.persist(dir.join(name))?;
         fs::File::open(dir)?.sync_all()
+    }
+}
+
+/// Checks a plan for a relative time that now means `to_millis`. Returns `None` if the plan was
+/// finished before that time, and so belongs to an earlier incident.
+fn check_relative(plan: Plan, to_millis: u64) -> Result<Option<Plan>, ExitError> {
+    let valid_millis = age_millis(to_millis).clamp(VALID_MILLIS_MIN, VALID_MILLIS_MAX);
+    match &plan.details {
+        Some(details) if details.is_finished && details.unix_millis < to_millis => Ok(None),
+        // A new plan could select a state between the mistake and its undo, and repeat the mistake.
+        Some(details) if details.is_finished => Err(failure(format!(
+            "the plan for this --to was applied at {}, and --to now means a time before that: plan again, without \
+             --apply",
+            timestamp::format(details.unix_millis)
+        ))),
+        Some(details) if age_millis(details.unix_millis) <= valid_millis => Ok(Some(plan)),
+        _ => Err(failure(format!(
+            "the plan for this --to is outdated, because --to now means a later time: plan again, without --apply; to \
+             run the old plan, pass {}",
+            plan.flags()
+        ))),
+    }
+}
+
+/// A time in the future counts as old too, because the clock must have been changed.
+fn age_millis(unix_millis: u64) -> u64 {
+    Clock::system().unix_millis().abs_diff(unix_millis)
+}
+
+fn read(path: &Path) -> io::Result<Plan> {
+    Ok(serde_json::from_slice(&fs::read(path)?)?)
+}
+
+fn unless_absent<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(None),
+        result => result.map(Some),
     }
 }

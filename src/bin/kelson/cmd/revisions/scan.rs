@@ -1,4 +1,4 @@
-//! Compares two states of a key range in key order, one page at a time, for `diff` and `undo`.
+//! Reads and compares states of a key range in key order, one page at a time.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -7,18 +7,20 @@ use kelson::proto::Record;
 use kelson::proto::etcdserverpb::RangeRequest;
 use tonic::Code;
 
-use super::archive::State;
+use super::backoff::with_backoff;
+use super::state::State;
 use super::{Keys, failure, live};
 use crate::args::ExitError;
 use crate::etcdctl::client::{Client, Error};
 
-const PAGE_KEYS_MAX: usize = 1000;
+pub(super) const PAGE_KEYS_MAX: usize = 1000;
 /// The intended size of a page. etcd limits only the number of keys, so that number adapts.
-const PAGE_BYTES: usize = 2 << 20;
+pub(super) const PAGE_BYTES: usize = 2 << 20;
 /// A larger response is dropped unread, and requested again with fewer keys.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// The keyspace at one revision.
+#[derive(Clone)]
 pub(super) enum Source<'a> {
     /// With revision 0, each page is read at the latest revision, which cannot be compacted.
     Cluster(&'a Client, i64),
@@ -32,17 +34,35 @@ impl Source<'_> {
             Self::Archive(state) => state.revision,
         }
     }
+
+    /// Returns the first record of `keys`.
+    pub async fn first(&self, keys: &Keys) -> Result<Option<Record>, ExitError> {
+        match self {
+            Self::Cluster(..) => Scan { page_keys: 1, ..Scan::new(keys, self.clone()) }.next().await,
+            Self::Archive(state) => Ok(state.page(keys, 1, PAGE_BYTES)?.0.pop()),
+        }
+    }
 }
 
-struct Scan<'a> {
+pub(super) struct Scan<'a> {
     source: Source<'a>,
     /// The keys after `page`, or `None` on the last page.
     rest: Option<Keys>,
     page: VecDeque<Record>,
     page_keys: usize,
+    has_found_keys: bool,
 }
 
-impl Scan<'_> {
+impl<'a> Scan<'a> {
+    pub fn new(keys: &Keys, source: Source<'a>) -> Self {
+        Self { source, rest: Some(keys.clone()), page: VecDeque::new(), page_keys: 4, has_found_keys: false }
+    }
+
+    pub async fn next(&mut self) -> Result<Option<Record>, ExitError> {
+        self.peek().await?;
+        Ok(self.page.pop_front())
+    }
+
     async fn peek(&mut self) -> Result<Option<&Record>, ExitError> {
         if let Some(rest) = self.rest.take_if(|_| self.page.is_empty()) {
             let (records, has_more) = match self.source {
@@ -53,6 +73,7 @@ impl Scan<'_> {
                 let last = records.last().ok_or_else(|| failure("the server returned an empty page"))?;
                 self.rest = Some(Keys { key: [last.key(), &[0]].concat().into(), ..rest });
             }
+            self.has_found_keys |= !records.is_empty();
             self.page = records.into();
         }
         Ok(self.page.front())
@@ -62,8 +83,10 @@ impl Scan<'_> {
         loop {
             request.limit = self.page_keys as i64;
             let bytes_max = client.bytes_max[1].min(if self.page_keys > 1 { RESPONSE_BYTES_MAX } else { usize::MAX });
-            let response = client.call_idempotent(async |session| {
-                session.kv().max_decoding_message_size(bytes_max).range(session.request(request.clone())).await
+            let response = with_backoff(|| {
+                client.call_idempotent(async |session| {
+                    session.kv().max_decoding_message_size(bytes_max).range(session.request(request.clone())).await
+                })
             });
             match response.await {
                 Ok(response) => {
@@ -89,7 +112,12 @@ pub(super) struct Difference {
 
 impl Difference {
     pub fn key(&self) -> &[u8] {
-        self.old.as_ref().or(self.new.as_ref()).expect("a difference has at least one side").key()
+        self.record().key()
+    }
+
+    /// Returns the old record, or the new one if there is none.
+    pub fn record(&self) -> &Record {
+        self.old.as_ref().or(self.new.as_ref()).expect("a difference has at least one side")
     }
 }
 
@@ -103,7 +131,12 @@ pub(super) struct Differences<'a>([Scan<'a>; 2]);
 
 impl<'a> Differences<'a> {
     pub fn new(keys: &Keys, old: Source<'a>, new: Source<'a>) -> Self {
-        Self([old, new].map(|source| Scan { source, rest: Some(keys.clone()), page: VecDeque::new(), page_keys: 4 }))
+        Self([old, new].map(|source| Scan::new(keys, source)))
+    }
+
+    /// Returns true if either state has had a key so far.
+    pub fn has_found_keys(&self) -> bool {
+        self.0.iter().any(|scan| scan.has_found_keys)
     }
 
     pub async fn next(&mut self) -> Result<Option<Difference>, ExitError> {

@@ -8,9 +8,8 @@
 //! Each key gets a revision of its own. A Kubernetes client resumes its watch after the revision of
 //! the last object that it saw, and would miss other objects with that revision.
 
+use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, HashSet};
-use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,11 +17,11 @@ use futures_util::future::join_all;
 use kelson::proto::Record;
 use kelson::proto::etcdserverpb as pb;
 use pb::request_op::Request;
-use pb::watch_create_request::FilterType;
 
-use super::live::{self, Events};
+use super::backoff::with_backoff;
+use super::deletions::Deletions;
 use super::scan::{Difference, Differences, is_same};
-use super::{Keys, failure};
+use super::{Keys, failure, live};
 use crate::args::ExitError;
 use crate::args::quote::quote;
 use crate::etcdctl::client::{Client, Error};
@@ -34,8 +33,6 @@ const BATCH_BYTES: usize = 2 << 20;
 /// Limit on the attempts to write a key.
 const ATTEMPTS_MAX: u32 = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// Limit on the deletions after the plan. Their hashes take about 40 MB.
-const DELETIONS_MAX: usize = 3_000_000;
 
 const LEASE_NOT_FOUND: &str = "etcdserver: requested lease not found";
 
@@ -65,6 +62,8 @@ pub(super) struct Options {
     pub planned_at: i64,
     pub is_applying: bool,
     pub deletes_new: bool,
+    /// True if the plan has been applied, so that no earlier value may be written again.
+    pub is_finished: bool,
 }
 
 type Reporter<'a> = &'a mut dyn FnMut(&[u8], Outcome) -> Result<(), ExitError>;
@@ -74,26 +73,35 @@ pub(super) struct Writer<'a> {
     keys: &'a Keys,
     options: Options,
     report: Reporter<'a>,
-    deletions: Events,
-    /// Hashes of the keys that were deleted after the plan. A collision only causes a conflict.
-    deleted: HashSet<u64>,
-    hasher: RandomState,
+    deletions: Deletions,
 }
 
 impl<'a> Writer<'a> {
-    pub fn new(client: &'a Client, keys: &'a Keys, options: Options, report: Reporter<'a>) -> Self {
-        let deletions = Events::after(options.planned_at, keys, Some(FilterType::Noput));
-        Self { client, keys, options, report, deletions, deleted: HashSet::new(), hasher: RandomState::new() }
+    pub fn new(
+        client: &'a Client,
+        keys: &'a Keys,
+        options: Options,
+        deletions: Deletions,
+        report: Reporter<'a>,
+    ) -> Self {
+        Self { client, keys, options, report, deletions }
     }
 
-    /// Reports one outcome for each difference between the earlier state and the current one.
-    pub async fn run(mut self, mut differences: Differences<'_>) -> Result<(), ExitError> {
+    /// Reports one outcome for each selected difference between the earlier state and the current one.
+    pub async fn run(
+        &mut self,
+        differences: &mut Differences<'_>,
+        is_selected: &dyn Fn(&Record) -> bool,
+    ) -> Result<(), ExitError> {
         loop {
             let (mut batch, mut bytes) = (Vec::new(), 0);
             while batch.len() < BATCH_KEYS_MAX
                 && bytes < BATCH_BYTES
                 && let Some(difference) = differences.next().await?
             {
+                if !is_selected(difference.record()) {
+                    continue;
+                }
                 bytes += difference.old.iter().chain(&difference.new).map(Record::size).sum::<usize>();
                 batch.push(difference);
             }
@@ -103,7 +111,7 @@ impl<'a> Writer<'a> {
             self.settle(&batch).await?;
             // The scan has passed these keys, so our own deletions need not use up the limit.
             for difference in &batch {
-                self.deleted.remove(&self.hasher.hash_one(difference.key()));
+                self.deletions.remove(difference.key());
             }
         }
     }
@@ -114,7 +122,8 @@ impl<'a> Writer<'a> {
         for attempt in 1..=ATTEMPTS_MAX {
             let writes = self.select_writes(std::mem::take(&mut pending)).await?;
             let requests = writes.iter().map(|one| guarded_write(one.key(), mod_revision(&one.new), one.old.as_ref()));
-            let responses = join_all(requests.map(|request| self.client.txn(request))).await;
+            let client = self.client;
+            let responses = join_all(requests.map(|request| with_backoff(move || client.txn(request.clone())))).await;
             let (mut outcomes, mut result) = (Vec::new(), Ok(()));
             for (difference, response) in writes.into_iter().zip(responses) {
                 let outcome = match response {
@@ -156,13 +165,15 @@ impl<'a> Writer<'a> {
                 entry.insert(is_lease_alive(self.client, id).await?);
             }
         }
-        self.read_deletions(live::header(self.client, self.keys).await?.revision).await?;
+        let revision = live::header(self.client, self.keys).await?.revision;
+        self.deletions.read_to(self.client, revision).await?;
         let mut writes = Vec::new();
         for difference in pending {
             let has_changed = mod_revision(&difference.new) > self.options.planned_at || self.was_deleted(difference);
             let outcome = match &difference.old {
                 None if !self.options.deletes_new => Outcome::Keep,
                 Some(old) if !is_alive[&old.lease()] => Outcome::Expired,
+                Some(_) if self.options.is_finished => Outcome::Conflict,
                 _ if has_changed => Outcome::Conflict,
                 _ if !self.options.is_applying => Outcome::of_write(difference),
                 _ => {
@@ -181,9 +192,7 @@ impl<'a> Writer<'a> {
             return Ok(Outcome::of_write(difference));
         }
         let request = guarded_write(difference.key(), revision, None);
-        let retraction =
-            self.client.call_idempotent(async |session| session.kv().txn(session.request(request.clone())).await);
-        retraction.await.map(|_| Outcome::Conflict).map_err(failure)
+        live::idempotent_txn(self.client, &request).await.map(|_| Outcome::Conflict).map_err(failure)
     }
 
     /// Returns the outcome of a write that failed or whose response was lost, or `None` if the key
@@ -200,23 +209,12 @@ impl<'a> Writer<'a> {
 
     /// Returns true if a key that the scan found absent has been deleted by `revision`.
     async fn has_raced(&mut self, difference: &Difference, revision: i64) -> Result<bool, ExitError> {
-        self.read_deletions(revision).await?;
+        self.deletions.read_to(self.client, revision).await?;
         Ok(difference.new.is_none() && self.was_deleted(difference))
     }
 
-    async fn read_deletions(&mut self, revision: i64) -> Result<(), ExitError> {
-        let insert = |record: &Record| {
-            if self.deleted.len() == DELETIONS_MAX {
-                return Err(failure(format!("over {DELETIONS_MAX} keys were deleted after the plan: plan again")));
-            }
-            self.deleted.insert(self.hasher.hash_one(record.key()));
-            Ok(())
-        };
-        self.deletions.read_to(self.client, revision, insert).await
-    }
-
     fn was_deleted(&self, difference: &Difference) -> bool {
-        self.deleted.contains(&self.hasher.hash_one(difference.key()))
+        self.deletions.contains(difference.key())
     }
 }
 
@@ -227,10 +225,10 @@ fn mod_revision(record: &Option<Record>) -> i64 {
 
 async fn is_lease_alive(client: &Client, id: i64) -> Result<bool, ExitError> {
     let request = pb::LeaseTimeToLiveRequest { id, keys: false };
-    match client
-        .call_idempotent(async |session| session.lease().lease_time_to_live(session.request(request)).await)
-        .await
-    {
+    let response = with_backoff(|| {
+        client.call_idempotent(async |session| session.lease().lease_time_to_live(session.request(request)).await)
+    });
+    match response.await {
         Ok(response) => Ok(response.ttl >= 0),
         Err(error) if error.has_message(LEASE_NOT_FOUND) => Ok(false),
         Err(error) => Err(failure(error)),

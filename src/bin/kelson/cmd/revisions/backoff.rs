@@ -1,0 +1,31 @@
+//! Slows `history`, `diff` and `undo` down to a server's rate limit.
+
+use std::time::Duration;
+
+use crate::etcdctl::client::Error;
+
+/// The server has not executed a request that fails with this message, so a write can be repeated.
+const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests";
+const DELAY: Duration = Duration::from_millis(500);
+/// The retries of one request end after five minutes.
+const RETRIES_MAX: u32 = 600;
+
+/// Repeats `request` while the server asks the client to wait.
+pub(super) async fn with_backoff<T, F: Future<Output = Result<T, Error>>>(request: impl Fn() -> F) -> Result<T, Error> {
+    for _ in 0..RETRIES_MAX {
+        match request().await {
+            Err(error) => wait_if_throttled(error).await?,
+            response => return response,
+        }
+    }
+    request().await
+}
+
+/// Waits if `error` asks for it, and returns any other error.
+pub(super) async fn wait_if_throttled(error: Error) -> Result<(), Error> {
+    if !error.has_message(TOO_MANY_REQUESTS) {
+        return Err(error);
+    }
+    tokio::time::sleep(DELAY).await;
+    Ok(())
+}

@@ -1,0 +1,100 @@
+//! The keys that an `undo` selects: a prefix, or the objects of a Kubernetes namespace.
+//!
+//! Below its `--etcd-prefix`, the API server stores a namespaced object at `RESOURCE/NAMESPACE/NAME`
+//! and any other at `RESOURCE/NAME`. RESOURCE has two segments for custom resources
+//! (`example.com/widgets`), Services (`services/specs`) and Endpoints (`services/endpoints`).
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Keys, PREFIX, failure, prefix_bytes};
+use crate::args::quote::quote;
+use crate::args::{ExitError, Flag, Matches, option};
+
+pub(super) const NAMESPACE: Flag =
+    option("namespace", "NAME", "Restore this Kubernetes namespace and its objects, instead of a prefix.");
+pub(super) const ETCD_PREFIX: Flag =
+    option("etcd-prefix", "PREFIX", "The API server's flag of this name, for --namespace. The default is /registry.");
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Scope {
+    /// The prefix of all keys. With a namespace, it ends in a slash.
+    pub prefix: Vec<u8>,
+    pub namespace: Option<String>,
+}
+
+impl Scope {
+    pub fn new(matches: &Matches) -> Result<Self, ExitError> {
+        let is_label =
+            |name: &str| !name.is_empty() && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
+        match (matches.is_given(PREFIX.name), matches.value(NAMESPACE.name)) {
+            (false, None) => Err(failure("required flag(s) \"prefix\" not set: pass --prefix or --namespace")),
+            (true, Some(_)) => Err(failure("pass either --prefix or --namespace")),
+            (true, None) if matches.is_given(ETCD_PREFIX.name) => Err(failure("--etcd-prefix requires --namespace")),
+            (true, None) => Ok(Self { prefix: prefix_bytes(matches), namespace: None }),
+            (false, Some(name)) if is_label(name) => {
+                let root = matches.value(ETCD_PREFIX.name).unwrap_or("registry").trim_matches('/');
+                let prefix = format!("/{root}/").replace("//", "/").into_bytes();
+                Ok(Self { prefix, namespace: Some(name.to_owned()) })
+            }
+            (false, Some(name)) => Err(failure(format!("--namespace: {} is not a namespace's name", quote(name)))),
+        }
+    }
+
+    /// Returns a range that contains all selected keys.
+    pub fn keys(&self) -> Keys {
+        Keys::starting_with(&self.prefix)
+    }
+
+    /// Returns the resource of a key below the API server's prefix, with its final slash.
+    pub fn resource<'a>(&self, key: &'a [u8]) -> Option<&'a [u8]> {
+        let path = key.strip_prefix(self.prefix.as_slice())?;
+        let mut segments = path.split_inclusive(|byte| *byte == b'/');
+        let first = segments.next()?;
+        let second_len = if first.contains(&b'.') || first == b"services/" { segments.next()?.len() } else { 0 };
+        Some(&path[..first.len() + second_len]).filter(|resource| resource.ends_with(b"/"))
+    }
+
+    /// Returns the prefix of the namespace's objects of `resource`.
+    pub fn objects_prefix(&self, resource: &[u8]) -> Vec<u8> {
+        [&self.prefix, resource, self.name(), b"/"].concat()
+    }
+
+    /// Returns the key of the Namespace object.
+    pub fn namespace_key(&self) -> Vec<u8> {
+        [self.prefix.as_slice(), b"namespaces/", self.name()].concat()
+    }
+
+    fn name(&self) -> &[u8] {
+        self.namespace.as_deref().unwrap_or_default().as_bytes()
+    }
+
+    /// Returns true if every key of `other` is known to be selected.
+    pub fn covers(&self, other: &Self) -> bool {
+        self == other || (self.namespace.is_none() && other.prefix.starts_with(&self.prefix))
+    }
+
+    /// Returns true if the two can share a key, or if one namespace's name begins with the other's.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        let are_nested = |a: &[u8], b: &[u8]| a.starts_with(b) || b.starts_with(a);
+        are_nested(&self.prefix, &other.prefix)
+            && match (&self.namespace, &other.namespace) {
+                (None, Some(_)) => other.overlaps(self),
+                (Some(_), None) => {
+                    let resource = self.resource(&other.prefix);
+                    resource.is_none_or(|resource| are_nested(&self.objects_prefix(resource), &other.prefix))
+                }
+                _ => are_nested(self.name(), other.name()),
+            }
+    }
+}
+
+impl fmt::Display for Scope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.namespace {
+            Some(name) => write!(f, "--namespace {name}"),
+            None => write!(f, "--prefix {}", quote(&self.prefix)),
+        }
+    }
+}

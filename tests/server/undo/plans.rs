@@ -1,0 +1,86 @@
+//! Tests of which saved plan `undo --apply` runs.
+
+use std::fs;
+
+use kelson::Config;
+use serde_json::{Value, json};
+
+use super::archives::{backed_up_member, timeline};
+use super::{Shell, contents, write};
+use crate::common::{Member, until};
+
+const DAY_MILLIS: u64 = 86_400_000;
+/// A plan with details, as this build stores it. It is finished, and covers the prefix `/`.
+const FINISHED_PLAN: &str = r#"{"to":2,"planned_at":3,"details":{"scope":{"prefix":[47],"namespace":null},"unix_millis":1,"is_finished":true}}"#;
+
+fn edit_plans(shell: &Shell, edit: impl Fn(&mut Value)) {
+    for entry in fs::read_dir(shell.home.path().join(".local/state/kelson")).unwrap() {
+        let path = entry.unwrap().path();
+        let mut plan = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+        edit(&mut plan);
+        fs::write(path, plan.to_string()).unwrap();
+    }
+}
+
+fn move_plans_in_time(shell: &Shell, change: fn(u64) -> u64) {
+    edit_plans(shell, |plan| {
+        let time = &mut plan["details"]["unix_millis"];
+        *time = change(time.as_u64().unwrap()).into();
+    });
+}
+
+#[tokio::test]
+async fn an_unapplied_plan_stops_a_mistyped_command() {
+    let member = Member::start().await;
+    let shell = Shell::new(&member.endpoint);
+    write(&member, "/app/a=1 /apple=1 /b=1 -/app/a /apple=2 -/b").await;
+    shell.expect("undo --prefix /app/ --to 4", 0, "Planned: restore 1").await;
+    for typed in ["/app --to 4", "/app/a --to 4", "/app/ --to 3", "/app --to 4 --planned-at 7"] {
+        let advice = "pass --prefix \"/app/\" --to 4 --planned-at 7 --apply";
+        shell.expect(format!("undo --apply --prefix {typed}"), 1, advice).await;
+    }
+    assert_eq!(member.revision().await, 7);
+
+    shell.expect("undo --prefix /b --to 4 --apply", 0, "no plan was found").await;
+    shell.expect("undo --prefix /app/ --to 4 --apply", 0, "Applied: restore 1").await;
+    assert_eq!(contents(&member).await, "/app/a=1 /apple=2 /b=1");
+    shell.expect("undo --prefix /app --to 4 --apply", 0, "Applied: revert 1").await;
+
+    shell.expect("undo --prefix / --to 6", 0, "Planned").await;
+    move_plans_in_time(&shell, |millis| millis - DAY_MILLIS);
+    shell.expect("undo --prefix /apple --to 6 --apply", 0, "Applied: revert 1").await;
+}
+
+#[tokio::test]
+async fn a_finished_plan_restores_nothing() {
+    let member = Member::start().await;
+    let shell = Shell::new(&member.endpoint);
+    write(&member, "/a=1 -/a").await;
+    shell.expect("undo --prefix / --to 2", 0, "").await;
+    edit_plans(&shell, |plan| *plan = serde_json::from_str(FINISHED_PLAN).unwrap());
+    shell.expect("undo --prefix / --to 2 --apply", 3, "this plan has been applied").await;
+    assert_eq!(member.revision().await, 3);
+}
+
+#[tokio::test]
+async fn a_relative_time_never_selects_the_plan_of_an_earlier_incident() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = backed_up_member(dir.path(), Config::for_test()).await;
+    let shell = Shell::new(&member.endpoint);
+    let plan = format!("undo --prefix / --to 0sago --from {}", dir.path().display());
+    let apply = format!("{plan} --apply");
+    shell.expect(&plan, 0, "").await;
+    move_plans_in_time(&shell, |millis| millis - 120_000);
+    shell.expect(&apply, 1, "is outdated").await;
+    // An earlier release did not record whether its plan was applied.
+    edit_plans(&shell, |plan| *plan = json!({ "to": 6, "planned_at": 6 }));
+    shell.expect(&apply, 1, "pass --to 6 --planned-at 6 --apply").await;
+
+    shell.expect(&plan, 0, "").await;
+    shell.expect("undo --prefix / --to 6 --planned-at 6 --apply", 0, "").await;
+    write(&member, "/d=1").await;
+    until("a segment", async || timeline(dir.path()).is_some_and(|timeline| timeline.revision() == 7)).await;
+    shell.expect(&apply, 0, "Undo to revision 7, as planned at revision 7").await;
+    move_plans_in_time(&shell, |millis| millis + DAY_MILLIS);
+    shell.expect(&apply, 1, "now means a time before that").await;
+}
