@@ -45,8 +45,8 @@ source) export KUBE_BIN=${KUBE_BIN:-$HOME/.cache/kelson-kube/bin} ;;
 conda-forge)
   prefix=$HOME/.cache/kelson-kube/conda-forge
   export KUBE_BIN=$prefix/bin
-  [ -x "$KUBE_BIN/kube-scheduler" ] ||
-    micromamba create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge kubernetes-server=1.34.3
+  [ -x "$KUBE_BIN/kubectl" ] ||
+    micromamba create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge kubernetes-{server,client}=1.34.3
   ;;
 *) echo "KUBE_FROM is source or conda-forge, not $KUBE_FROM" >&2 && exit 2 ;;
 esac

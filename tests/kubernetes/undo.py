@@ -1,13 +1,15 @@
-"""Deletes a namespace and restores it with `kelson undo` under a running control plane. Started by `run.sh undo`."""
+"""Deletes a namespace and restores it by the manual's steps under a running control plane. Started by `run.sh undo`."""
 
 import argparse
 import base64
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
 import tempfile
+from pathlib import Path
 
 from plane import Plane
 from scenario import equal, wait_for
@@ -20,22 +22,91 @@ SECRETS = f"{NAMESPACES}/shop/secrets"
 ACCOUNTS = f"{NAMESPACES}/shop/serviceaccounts"
 PODS = f"{NAMESPACES}/shop/pods"
 DEPLOYMENTS = "/apis/apps/v1/namespaces/shop/deployments"
-COLLECTIONS = (NAMESPACES, CONFIGMAPS, SECRETS, DEPLOYMENTS, ACCOUNTS)
-# Controllers create these objects again.
-GENERATED = {"/registry/events/shop/", "/registry/pods/shop/", "/registry/replicasets/shop/"}
+REPLICASETS = "/apis/apps/v1/namespaces/shop/replicasets"
+STATEFULSETS = "/apis/apps/v1/namespaces/shop/statefulsets"
+SERVICES = f"{NAMESPACES}/shop/services"
+CLAIMS = f"{NAMESPACES}/shop/persistentvolumeclaims"
+WIDGETS = "/apis/example.com/v1/namespaces/shop/widgets"
+VOLUMES = "/api/v1/persistentvolumes"
+WORKLOADS = (DEPLOYMENTS, REPLICASETS, STATEFULSETS)
+COLLECTIONS = (NAMESPACES, CONFIGMAPS, SECRETS, ACCOUNTS, SERVICES, CLAIMS, WIDGETS, *WORKLOADS)
+MANUAL = Path(__file__).parents[2] / "docs/src/run/undo.md"
 # More than one batch of writes.
 CONFIGMAP_COUNT = 150
 
 
-def kelson(plane: Plane, *args: str) -> str:
-    command = [os.environ["KELSON"], *args, f"--endpoints=127.0.0.1:{plane.members['store'][0]}"]
-    return subprocess.check_output(command, env={"HOME": os.path.abspath(plane.folder)}, text=True)
+def shell(plane: Plane, script: str, to: str = "") -> str:
+    """Runs commands with the variables that the manual asks for."""
+    programs = {"KELSON": os.path.abspath(os.environ["KELSON"]), "PATH": f"{os.environ['KUBE_BIN']}:{os.defpath}"}
+    environment = programs | {
+        "HOME": os.path.abspath(plane.folder),
+        "KUBECONFIG": plane.path("kubeconfig"),
+        "ETCDCTL_ENDPOINTS": f"127.0.0.1:{plane.members['store'][0]}",
+        "BACKUP": plane.path("backup"),
+        "TO": to,
+    }
+    return subprocess.check_output(["bash", "-ec", 'kelson() { "$KELSON" "$@"; }\n' + script], env=environment, text=True)
+
+
+def encrypt_secrets(plane: Plane) -> None:
+    """Makes the API server hide the owners of Secrets from the store."""
+    keys = [{"name": "test", "secret": base64.b64encode(os.urandom(32)).decode()}]
+    resources = [{"resources": ["secrets"], "providers": [{"aescbc": {"keys": keys}}]}]
+    config = {"apiVersion": "apiserver.config.k8s.io/v1", "kind": "EncryptionConfiguration", "resources": resources}
+    plane.write("encryption.json", json.dumps(config))
+    plane.more_flags["encryption-provider-config"] = plane.path("encryption.json")
 
 
 def cached(plane: Plane, path: str) -> dict[str, object]:
     """Lists a collection from the API server's watch cache, by UID."""
     items = plane.api.get(f"{path}?resourceVersion=0")["items"]
     return {one["metadata"]["uid"]: (one["metadata"]["name"], one.get("data"), one.get("spec")) for one in items}
+
+
+def define_widgets(plane: Plane) -> None:
+    version = {"name": "v1", "served": True, "storage": True, "schema": {"openAPIV3Schema": {"type": "object"}}}
+    names = {"plural": "widgets", "kind": "Widget"}
+    spec = {"group": "example.com", "scope": "Namespaced", "names": names, "versions": [version]}
+    definition = {"metadata": {"name": "widgets.example.com"}, "spec": spec}
+    plane.api.create("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition)
+    wait_for("the custom resource", lambda: plane.api.get(WIDGETS))
+
+
+def create_owned_objects(plane: Plane) -> None:
+    """Creates a chain of owners that runs against the order of the keys."""
+    kind = {"apiVersion": "example.com/v1", "kind": "Widget"}
+    owners: list[dict[str, str]] = []
+    for name in ("z", "a"):
+        widget = plane.api.create(WIDGETS, {**kind, "metadata": {"name": name, "ownerReferences": owners}})
+        owners = [{**kind, "name": name, "uid": widget["metadata"]["uid"]}]
+    for path in (ACCOUNTS, SECRETS):
+        plane.api.create(path, {"metadata": {"name": "owned", "ownerReferences": owners}})
+    metadata = {"name": "account", "annotations": {"kubernetes.io/service-account.name": "owned"}}
+    plane.api.create(SECRETS, {"metadata": metadata, "type": "kubernetes.io/service-account-token"})
+    wait_for("the account's token", lambda: plane.api.get(f"{SECRETS}/account").get("data"))
+
+
+def create_database(plane: Plane) -> None:
+    """Creates a StatefulSet that owns its claim, so that the claim cannot be restored first."""
+    size = {"storage": "1Gi"}
+    modes = ["ReadWriteOnce"]
+    volume = {"capacity": size, "accessModes": modes, "hostPath": {"path": "/data"}}
+    plane.api.create(VOLUMES, {"metadata": {"name": "data"}, "spec": volume})
+    labels = {"app": "db"}
+    claim = {"metadata": {"name": "data"}, "spec": {"accessModes": modes, "resources": {"requests": size}}}
+    spec = {
+        "selector": {"matchLabels": labels},
+        "template": {"metadata": {"labels": labels}, "spec": {"containers": [{"name": "db", "image": "db"}]}},
+        "volumeClaimTemplates": [claim],
+        "persistentVolumeClaimRetentionPolicy": {"whenDeleted": "Delete"},
+    }
+    plane.api.create(STATEFULSETS, {"metadata": {"name": "db"}, "spec": spec})
+    plane.api.create(SERVICES, {"metadata": {"name": "db"}, "spec": {"selector": labels, "ports": [{"port": 1}]}})
+    wait_for("the bound claim", lambda: is_bound(plane))
+
+
+def is_bound(plane: Plane) -> bool:
+    return all(plane.api.get(path)["status"]["phase"] == "Bound" for path in (f"{VOLUMES}/data", f"{CLAIMS}/data-db-0"))
 
 
 def populate(plane: Plane) -> None:
@@ -47,32 +118,37 @@ def populate(plane: Plane) -> None:
     template = {"metadata": {"labels": labels}, "spec": {"containers": [{"name": "web", "image": "web"}]}}
     spec = {"replicas": 2, "selector": {"matchLabels": labels}, "template": template}
     plane.api.create(DEPLOYMENTS, {"metadata": {"name": "web"}, "spec": spec})
-    wait_for("two Pods", lambda: len(cached(plane, PODS)) == 2)
+    create_owned_objects(plane)
+    create_database(plane)
+    wait_for("three Pods", lambda: len(cached(plane, PODS)) == 3)
     wait_for("the root CA's ConfigMap", lambda: len(cached(plane, CONFIGMAPS)) == CONFIGMAP_COUNT + 1)
 
 
-def undo_prefix(plane: Plane, prefix: str, revision: str) -> None:
-    kelson(plane, "undo", "--prefix", prefix, "--to", revision)
-    print(prefix, kelson(plane, "undo", "--prefix", prefix, "--to", revision, "--apply").splitlines()[-1])
-
-
 def undo(plane: Plane, revision: str) -> None:
-    """Follows the steps in the manual."""
-    changes = map(json.loads, kelson(plane, "diff", "--prefix=/registry/", revision, "-w=json").splitlines())
-    deleted = [base64.b64decode(change["key"]).decode() for change in changes if change["type"] == "deleted"]
-    prefixes = {key.partition("/shop/")[0] + "/shop/" for key in deleted if "/shop/" in key}
-    undo_prefix(plane, "/registry/namespaces/shop", revision)
-    # If these appeared between a plan and its application, they would be conflicts.
-    wait_for("the namespace's default objects", lambda: cached(plane, CONFIGMAPS) and cached(plane, ACCOUNTS))
-    for prefix in sorted(prefixes - GENERATED):
-        undo_prefix(plane, prefix, revision)
+    """Runs the code blocks of the manual, after a compaction has dropped `revision`."""
+    section = MANUAL.read_text().partition("## A deleted Kubernetes namespace")[2]
+    wait, history, plan, apply = re.findall(r"```sh needs=kubernetes\n(.*?)```", section, re.DOTALL)
+    shell(plane, wait)
+    if plane.store == "etcd":
+        shell(plane, 'kelson ctl snapshot save "$BACKUP"')
+    shell(plane, f"kelson ctl compact {int(revision) + 1}")
+    wait_for("the backup of the deletion", lambda: "phase: Terminating" in shell(plane, history))
+    versions = shell(plane, history).partition("phase: Terminating")[0]
+    to = str(int(re.findall(r"^revision (\d+)", versions, re.MULTILINE)[-1]) - 1)
+    equal(to, revision, "the revision before the deletion:")
+    shell(plane, plan, to)
+    plane.write("undo.log", shell(plane, apply, to))
 
 
 def run(plane: Plane) -> None:
     plane.more_flags = {"etcd-compaction-interval": "0"}
+    encrypt_secrets(plane)
+    if plane.store == "kelson":
+        plane.store_flags = {"backup-dir": plane.path("backup"), "backup-log-interval": "1s"}
     plane.start_store()
     plane.start_apiserver()
     plane.wait_ready()
+    define_widgets(plane)
     plane.start_controllers()
     populate(plane)
     before = [cached(plane, path) for path in COLLECTIONS]
@@ -82,6 +158,7 @@ def run(plane: Plane) -> None:
     later = plane.api.create(f"{NAMESPACES}/default/configmaps", {"metadata": {"name": "later"}})
 
     undo(plane, revision)
+    print("ok the commands in the manual succeed")
     wait_for("the restored objects", lambda: [cached(plane, path) for path in COLLECTIONS] == before)
     print("ok the watch caches have the objects, with their UIDs and contents")
     wait_for("the watch's events", lambda: len(watch.added) == CONFIGMAP_COUNT + 1 and not watch.deleted)
@@ -90,8 +167,12 @@ def run(plane: Plane) -> None:
     print("ok an open watch sees every ConfigMap return")
     equal(plane.api.get(f"{NAMESPACES}/default/configmaps/later"), later)
     print("ok a write after the deletion is unchanged")
-    plane.api.patch(f"{DEPLOYMENTS}/web", {"spec": {"replicas": 3}})
+    wait_for("the bound claim", lambda: is_bound(plane))
     wait_for("three Pods", lambda: len(cached(plane, PODS)) == 3)
+    equal([cached(plane, path) for path in COLLECTIONS], before, "objects after the controllers have run:")
+    print("ok the volume is bound again, and no controller has deleted or replaced an object")
+    plane.api.patch(f"{DEPLOYMENTS}/web", {"spec": {"replicas": 3}})
+    wait_for("four Pods", lambda: len(cached(plane, PODS)) == 4)
     equal(plane.ended(), {}, "processes that exited:")
     print("ok the restored Deployment scales, and no component has restarted")
 

@@ -212,7 +212,7 @@ SUITES = (
     ),
     Suite(
         "kubernetes-undo", "compatibility",
-        "`kelson undo` restores a deleted namespace, and the API server's watch caches see it without a restart.",
+        "The manual's commands restore a deleted namespace with custom resources, while the controllers run.",
         formats.CHECKS, CONTROL_PLANE,
         full=kubernetes("undo"),
         quick=kubernetes("undo"),
