@@ -76,6 +76,8 @@ try {
     await until(page, ({ problems }) => ['a', 'b', 'c'].every((name) => expected.test(problems[name])));
   }
 
+  // An outage is an event only for a member that was seen to be reachable.
+  await until(async () => (await fetch(`${urls[0]}/debug/events`)).json(), (log) => !Object.keys(log.down_since_unix_seconds).length);
   members[1].kill('SIGKILL');
   members[2].kill('SIGSTOP');
   await refresh();
