@@ -304,6 +304,14 @@ SUITES = (
         from_source=True,
     ),
     Suite(
+        "harness-tests", "faults",
+        "All tests of the harness and the simulation pass, including those with planted bugs, which CI skips.",
+        formats.CARGO_TEST, (tools.ROOT, tools.FUSE, tools.HARNESS_TESTS),
+        full=f"{tools.HARNESS_TEST_COMMAND} --no-fail-fast",
+        timeout_minutes=90,
+        from_source=True,
+    ),
+    Suite(
         "fuzzing", "faults",
         "The parsers withstand an hour of [fuzzing](../../CONTRIBUTING.md#fuzzing), shared by all targets.",
         formats.FUZZING, (tools.cargo_test("fuzz"),),

@@ -130,6 +130,8 @@ def harness(program: str) -> Tool:
 
 JEPSEN = harness("jepsen")
 SIM = harness("sim")
+HARNESS_TEST_COMMAND = "cargo test --manifest-path jepsen/Cargo.toml --workspace"
+HARNESS_TESTS = Tool("the harness's tests", install=f"{HARNESS_TEST_COMMAND} --no-run", needs=(CARGO, CC))
 
 
 def cargo_test(target: str) -> Tool:
