@@ -135,7 +135,12 @@ fn mutants() -> Vec<Case> {
             ..mutant("gone-by-clock", &plans::LEASE_LEADER, &["lease/came-back", "lease/early-end"])
         },
         mutant("read-index-unconfirmed", &plans::SLEEPING_LEADER, &["revisions", "search"]),
-        mutant("vote-not-kept", &plans::KILL_ALL, &["members/went-back", "members/two-leaders", "revisions"]),
+        // openraft usually stops a leader whose term is behind its log before a client sees that term.
+        mutant(
+            "vote-not-kept",
+            &plans::KILL_ALL,
+            &["members/went-back", "members/two-leaders", "revisions", "liveness/broken: ended by itself"],
+        ),
         mutant("truncation-not-kept", &plans::OVERRULED, &["liveness/broken: ended by itself"]),
         mutant("ack-on-receipt", &plans::LOST_LEADER, KV_OR_BROKEN),
         mutant("batch-twice", &plans::PIPELINED, KV),
