@@ -16,8 +16,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest import mock
 
-from runner import binaries, host, options, page, page_update, relay, tables
-from runner.results import MEMORY, P50, RATE, Result
+from runner import binaries, host, options, page, page_update, relay, siege_report, tables
+from runner.results import MEMORY, P50, P99, RATE, Result
 from runner.sections import REPORT, soak, threads
 from runner.slow_disk import SlowDisk
 
@@ -167,6 +167,24 @@ class Threads(unittest.TestCase):
         self.assertEqual(threads.ceiling({"io": 8, "raft": 0.5}), 1e6)
         self.assertEqual(threads.ceiling({"io": 8, "raft": 2}), 5e5)
         self.assertEqual(threads.ceiling({"io": 8} | {str(name): 1 for name in range(24)}), 5e5)
+
+
+class Siege(unittest.TestCase):
+    def test_the_worst_attack_counts(self):
+        idle = "| none | 2 → 2 | 1.0 / 2 / 3 | 1.0 / 2 / 3 | 1, 2 | 0 | 0 | 80 |\n"
+        lists = "| lists | 2 → 2 | 1.0 / 20 / 90 | 1.0 / 40 / 50 | 10, 700 | 3 | 5000 | 200 |\n"
+        self.assertEqual(siege_report.parse(idle + lists), siege_report.Probe(40, 700, 3))
+        self.assertRaises(RuntimeError, siege_report.parse, idle)
+
+    def test_latency_is_judged_against_etcd(self):
+        cases = (({"kelson": 3000, "etcd": 4000}, 0), ({"kelson": 9, "etcd": 8}, 2), ({"kelson": 1}, 2))
+        for latencies, failures in cases:
+            result = Result({}, [], False, 1, 1)
+            for server, latency in latencies.items():
+                for metric in (P99, siege_report.SLOWEST):
+                    result.add(server, metric, siege_report.WORST_ATTACK, latency)
+            with contextlib.redirect_stdout(None):
+                self.assertEqual(len(siege_report.compare(result)), failures)
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from . import binaries, host, page, page_update, plots, tables
+from . import binaries, host, page, page_update, plots, siege_report, tables
 from .options import Options, parse
 from .results import Result
 from .sections import COMMANDS, Section
@@ -63,6 +63,8 @@ def run_sections(options: Options) -> None:
         result.is_comparable = options.is_comparable()
         result.match = options.match
         run_section(name, sections[name], servers, options, result)
+        if options.command == "siege" and not options.no_etcd:
+            result.failures += siege_report.compare(result)
         result.save(options.results / options.command / f"{name}.json")
         rendered = [tables.render(*table) for table in result.tables.items()] or ["No rows were selected or measured."]
         print(f"\n## {name}", *rendered, sep="\n\n", flush=True)
