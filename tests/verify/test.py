@@ -40,7 +40,7 @@ class Runs(unittest.TestCase):
         self.root = Path(tempfile.mkdtemp())
         self.addCleanup(shutil.rmtree, self.root)
         self.environment = {"PATH": os.environ["PATH"], "PYTHONPATH": HERE, "HOME": self.root, "TMPDIR": self.root}
-        self.write(page.PATH, f"before\n{page.BEGIN}\n{page.END}\nafter\n")
+        self.write(page.PATH, f"before\n{page.BEGIN}\n{page.END}\n{page.FAILURES}\nafter\n")
         self.write("src/lib.rs", "")
         self.git("init")
         self.commit("src")
@@ -98,11 +98,10 @@ class Runs(unittest.TestCase):
         self.expect(0, [suite()], shows="Passed: every view rendered.")
         original = self.read("kelson")
         self.write("kelson", original + "# the same version\n")
-        self.expect(0, [suite()], "--page-only", shows="Not run")
-        self.assertNotIn("Passed", self.read(page.PATH))
+        self.expect(0, [suite()])
         self.write("kelson", original)
-        self.expect(0, [suite()], "--page-only", shows="Passed")
-        self.assertEqual(self.read("ran"), "a\n")
+        self.expect(0, [suite()])
+        self.assertEqual(self.read("ran"), "a\na\n")
         self.assertRegex(self.read(page.PATH), r"(?s)^before\n.*\nafter\n$")
 
     def test_misplaced_and_corrupt_results_are_rejected(self):
@@ -120,21 +119,46 @@ class Runs(unittest.TestCase):
     def test_short_pass_does_not_satisfy_the_full_profile(self):
         suites = [suite(full=f"[ -e ready ] || exit 2; {PASS}", quick=PASS)]
         self.expect(0, suites, "--quick", shows="Passed (short form)")
-        self.expect(3, suites, shows="Full form: Inconclusive")
+        self.expect(3, suites, shows="Passed (short form)")
         self.write("ready", "")
-        self.expect(0, suites, shows="Other inconclusive attempts: 1.")
+        self.expect(0, suites, shows="| 3 |")
         self.expect(0, suites, "--quick", "--again", shows="| Passed: ")
 
     def test_changed_command_runs_again(self):
         self.expect(0, [suite()])
         self.expect(1, [suite(full="false")])
 
-    def test_failure_survives_a_passing_rerun(self):
+    def test_failure_stays_a_known_gap_until_it_is_removed(self):
         suites = [suite(full=f"[ -e ready ]; {PASS}", quick=PASS), suite("b", "exit 2")]
         self.expect(1, suites)
         self.write("ready", "")
-        self.expect(1, suites, "--quick")
-        self.expect(1, suites, "--again", shows="1 of 2 attempts failed. Last attempt: Passed")
+        self.expect(1, suites, "--quick", "--again", shows="**Failed: ")
+        self.expect(0, suites, "--only=a", "--again", shows="| Passed: ")
+        self.binary("+bbbb")
+        self.expect(0, suites, "--only=a", shows="| bbbb |")
+        (gap,) = re.findall(r"- `a` failed on commit .*\n", self.read(page.PATH))
+        self.write(page.PATH, self.read(page.PATH).replace(gap, ""))
+        self.binary("+" + self.git("rev-parse", "--short=10", "HEAD"))
+        self.expect(0, suites, "--page-only")
+        self.assertNotIn("failed", self.read(page.PATH))
+
+    def test_fix_keeps_the_results_that_it_does_not_replace(self):
+        suites = [suite(quick=f"[ ! -e broken ]; {PASS}"), suite("b"), suite("c", f"[ -e fixed ]; {PASS}", quick=PASS)]
+
+        def commits():
+            return [row[2] for row in page.ROW.findall(self.read(page.PATH))]
+
+        self.binary("+aaaa")
+        self.expect(1, suites)
+        self.binary("+bbbb")
+        self.write("fixed", "")
+        self.expect(0, suites, "--quick", shows="2 passed, 1 failed")
+        self.expect(0, suites, "--only=c", shows="3 passed")
+        self.assertEqual(commits(), ["aaaa", "aaaa", "bbbb"])
+        self.binary("+cccc")
+        self.write("broken", "")
+        self.expect(1, suites, "--quick", shows="**Failed (short form)")
+        self.assertEqual(commits(), ["cccc", "aaaa", "bbbb"])
 
     def test_older_pass_does_not_hide_an_inconclusive_rerun(self):
         suites = [suite(full=f"mkdir once || exit 2; {PASS}")]

@@ -19,6 +19,10 @@ class Build:
     binary: Path
 
     @property
+    def commit(self) -> str:
+        return self.version.partition("+")[2]
+
+    @property
     def directory(self) -> Path:
         return self.binary.parent
 
@@ -53,7 +57,7 @@ def read_version(binary: Path) -> str | None:
 
 def source_mismatch(build: Build, root: Path) -> str | None:
     """Returns the reason why code compiled in the checkout cannot stand for the binary, if any."""
-    commit = build.version.partition("+")[2]
+    commit = build.commit
     if not commit:
         return "the binary reports no commit"
     for query in (["diff", "--name-only", f"{commit}^{{commit}}"], ["ls-files", "--others", "--exclude-standard"]):

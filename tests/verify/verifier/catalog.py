@@ -10,9 +10,7 @@ IMAGE_TOOLS = (tools.ROOT, tools.NETWORK, tools.NAMESPACES, tools.CC, tools.IMAG
 
 DIFFERENTIAL = 'KELSON_DIFFERENTIAL=1 KELSON_BIN="$KELSON" cargo test --test differential'
 OPERATOR = 'jepsen operator --binary "$KELSON" --etcd "$PEERS" --keep'
-SIEGE = (
-    'benches/run siege --kelson "$KELSON" --jepsen "$HARNESS/jepsen" --no-etcd --directory "$TMPDIR" --results "$OUT"'
-)
+SIEGE = 'benches/run siege --kelson "$KELSON" --jepsen "$HARNESS/jepsen" --directory "$TMPDIR" --results "$OUT"'
 ROBUSTNESS = 'tests/robustness/run.sh "$KELSON"'
 SOAK = 'benches/run soak --kelson "$KELSON" --no-etcd --rounds 1 --directory "$TMPDIR" --results "$OUT"'
 STORAGE = "--storage=small-cache,encrypted,lost-index"
@@ -196,12 +194,12 @@ SUITES = (
     ),
     Suite(
         "abusive-clients", "faults",
-        "Expensive requests, unread responses, cancelled puts and idle connections do not starve other clients, "
-        "cause an election or take a member past its 256 MiB.",
-        formats.SIEGE, (tools.JEPSEN,),
+        "Expensive requests, unread responses, cancelled puts and idle connections delay other clients no more than "
+        "on etcd, cause no election, and take no member past its 256 MiB.",
+        formats.SIEGE, (tools.JEPSEN, tools.ETCD),
         full=SIEGE,
         quick=f"{SIEGE} --only each --rounds 1 --seconds 1 --attacks read-txns,unread-lists,connections,cancels",
-        timeout_minutes=60,
+        timeout_minutes=120,
     ),
     Suite(
         "kubernetes-healing", "compatibility",

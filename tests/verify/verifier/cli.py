@@ -34,8 +34,11 @@ def install_tools(options: Options, shell: Shell) -> int:
 
 
 def run_suites(options: Options, build: Build, shell: Shell, catalog: Sequence[Suite]) -> int:
+    def attempts(suite: Suite) -> list[results.Attempt]:
+        return list(results.load(build, suite).values())
+
     def standing(suite: Suite) -> tuple[Status, str]:
-        return results.standing(suite, results.load(build, suite), options.quick)
+        return results.standing(suite, attempts(suite), options.quick)
 
     def write_page() -> None:
         if not options.no_page:
@@ -57,7 +60,7 @@ def run_suites(options: Options, build: Build, shell: Shell, catalog: Sequence[S
         statuses.add(status)
         # An older pass does not answer a request to run the suite again.
         if options.again:
-            statuses.add(results.load(build, suite)[-1].status)
+            statuses.add(attempts(suite)[-1].status)
     if Status.FAILED in statuses:
         return EXIT_FAILED
     return 0 if statuses == {Status.PASSED} else EXIT_NOT_RUN

@@ -64,6 +64,9 @@ def upgrade(output: str) -> str | None:
 
 
 def siege(output: str) -> str | None:
+    comparisons = re.findall(r"Slowest request, ms: kelson (\d+), etcd (\d+)", output)
+    # Each server's table follows a line with its name.
+    output = re.sub(r"^etcd:$.*?(?=^kelson:$|\Z)", "", output, flags=re.MULTILINE | re.DOTALL)
     rows = re.findall(r"^\| ([^|]+) \| (\d+) → (\d+) \|([^|]+\|[^|]+\|[^|]+)\| (\d+) \|", output, re.MULTILINE)
     attacks = {attack for row in rows for attack in row[0].split(" + ")} - {"none"}
     if not attacks:
@@ -75,6 +78,9 @@ def siege(output: str) -> str | None:
         f"{failed:,} failed requests and {elections} elections under {len(attacks)} kinds of load; "
         f"the slowest request took {slowest:,.0f} ms"
     )
+    if comparisons:
+        ratio = max(int(kelson) / max(int(etcd), 1) for kelson, etcd in comparisons)
+        text += f" (the median round: at most {ratio:.2f} times etcd's)"
     peaks = re.findall(r"the fullest member used (\d+) of (\d+) MiB", output)
     if not peaks:
         return text
@@ -143,7 +149,7 @@ KNOWN_BUGS = Format(
 )
 UPGRADE = Format(upgrade)
 # An inconclusive siege also fails, because that verdict includes a server that never recovers.
-SIEGE = Format(siege, failure=r".*returned non-zero exit status 1\.|RuntimeError: \d+ elections")
+SIEGE = Format(siege, failure=r".*returned non-zero exit status 1\.|RuntimeError: \d+ elections|FAIL ")
 FAILED_TEST = r"test \S+ \.\.\. FAILED"
 CARGO_TEST = Format(
     figures(r"test result: \w+\. (\d+) passed; (\d+) failed", "{} passed, {} failed"), failure=FAILED_TEST

@@ -45,14 +45,14 @@ def parse(suites: Sequence[Suite]) -> Options:
     add("--quick", action="store_true", help="run the short profile, in about 30 minutes on two cores")
     add("--only", type=names, action="extend", default=[], metavar="A,B", help="suites or groups to run (all)")
     add("--skip", type=names, action="extend", default=[], metavar="A,B", help="suites or groups to omit")
-    add("--again", action="store_true", help="also run suites that have passed or failed; failures stay on record")
+    add("--again", action="store_true", help="also run suites that have passed or failed")
     add("--timeout", type=minutes, metavar="MINUTES", help="time limit of each suite (set by the suite)")
     add("--results", type=Path, default=Path.home() / ".cache/kelson-verify/results", metavar="DIR",
         help="for results and logs (~/.cache/kelson-verify/results)")
     add = parser.add_mutually_exclusive_group().add_argument
     add("--list", dest="list_only", action="store_true", help="print the selected suites and their commands")
     add("--install-only", action="store_true", help="install and build the tools, but run no suite")
-    add("--page-only", action="store_true", help="rewrite the page from the stored results")
+    add("--page-only", action="store_true", help="update the page from the stored results")
     add("--no-page", action="store_true", help="leave the page unchanged")
     values = vars(parser.parse_args())
     only, skip = set(values.pop("only")), set(values.pop("skip"))

@@ -58,9 +58,9 @@ def create_directory(build: Build, suite: Suite) -> Path:
     return directory
 
 
-def load(build: Build, suite: Suite) -> list[Attempt]:
-    """Returns the attempts, oldest first. Raises ValueError for a corrupt or misplaced result."""
-    attempts = []
+def load(build: Build, suite: Suite) -> dict[Path, Attempt]:
+    """Returns the attempts by directory, oldest first. Raises ValueError for a corrupt or misplaced result."""
+    attempts = {}
     for directory in attempt_directories(build, suite):
         path, log = directory / "result.json", directory / "output.log"
         if not path.exists():
@@ -74,23 +74,24 @@ def load(build: Build, suite: Suite) -> list[Attempt]:
             raise ValueError(f"{path} belongs to another binary; remove it")
         if attempt.text == INTERRUPTED and log.exists() and find(suite.output.failure, read_output(log)):
             attempt = replace(attempt, status=Status.FAILED, text="it reported a failure and was then interrupted")
-        attempts.append(attempt)
+        attempts[directory] = attempt
     return attempts
 
 
 def standing(suite: Suite, attempts: list[Attempt], is_quick: bool) -> tuple[Status, str]:
     """Returns a suite's status in a profile, and its text.
 
-    A failure in either profile is permanent. A pass counts only for the suite's current commands,
-    and a short pass only in the quick profile.
+    A failure in either profile stands until a later attempt passes in the same form or the full one.
+    A pass counts only for the suite's current commands, and a short pass only in the quick profile.
     """
-    if failures := [attempt for attempt in attempts if attempt.status == Status.FAILED]:
-        text = failures[0].describe()
-        if len(attempts) > 1:
-            text += f" {len(failures)} of {len(attempts)} attempts failed."
-        if attempts[-1] is not failures[0]:
-            text += f" Last attempt: {attempts[-1].describe()}"
-        return Status.FAILED, text
+    failure = None
+    for attempt in attempts:
+        is_shorter = failure is not None and attempt.is_short and not failure.is_short
+        if attempt.status in (Status.PASSED, Status.FAILED) and not is_shorter:
+            failure = attempt if attempt.status == Status.FAILED else None
+    if failure:
+        return Status.FAILED, failure.describe()
+    attempts = [attempt for attempt in attempts if attempt.status != Status.FAILED]
     current = [attempt for attempt in attempts if attempt.command in (suite.full, suite.command(is_quick))]
     if not current:
         if attempts:
@@ -99,9 +100,4 @@ def standing(suite: Suite, attempts: list[Attempt], is_quick: bool) -> tuple[Sta
     passes = [attempt for attempt in current if attempt.status == Status.PASSED]
     full = [attempt for attempt in current if attempt.command == suite.full]
     shown = ([attempt for attempt in passes if attempt in full] or passes or current)[-1]
-    text = shown.describe()
-    if full and shown not in full:
-        text += f" Full form: {full[-1].describe()}"
-    if others := sum(attempt.status == Status.INCONCLUSIVE and attempt is not shown for attempt in attempts):
-        text += f" Other inconclusive attempts: {others}."
-    return shown.status, text
+    return shown.status, shown.describe()
