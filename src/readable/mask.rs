@@ -19,8 +19,13 @@ impl Mask {
         format!("<masked, {} bytes, tag {:08x}>", bytes.len(), self.0.hash_one(bytes) >> 32)
     }
 
-    pub fn secret(&self, mut secret: Map<String, Value>) -> Map<String, Value> {
-        for (name, value) in &mut secret {
+    /// Masks a Secret, or the Secrets that a custom resource embeds.
+    pub fn object(&self, object: &mut Map<String, Value>) {
+        if !contains_secret(object) {
+            return;
+        }
+        let is_secret = is_secret(object);
+        for (name, value) in object {
             match (name.as_str(), value) {
                 ("apiVersion" | "kind" | "type" | "immutable", _) => {}
                 ("metadata", metadata) => {
@@ -31,18 +36,47 @@ impl Mask {
                         }
                     }
                 }
+                (_, value) if !is_secret => self.embedded(value),
                 ("data" | "stringData", Value::Object(entries)) => {
                     entries.values_mut().for_each(|value| self.replace(value, name == "data"));
                 }
                 (_, value) => self.replace(value, false),
             }
         }
-        secret
+    }
+
+    fn embedded(&self, value: &mut Value) {
+        match value {
+            Value::Object(object) => self.object(object),
+            Value::Array(items) => items.iter_mut().for_each(|item| self.embedded(item)),
+            _ => {}
+        }
     }
 
     fn replace(&self, value: &mut Value, is_base64: bool) {
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         let decoded = if is_base64 { BASE64_STANDARD.decode(&text).ok() } else { None };
         *value = self.placeholder(decoded.as_deref().unwrap_or(text.as_bytes())).into();
+    }
+}
+
+/// A reference to a Secret has the same type, but none of these fields.
+fn is_secret(object: &Map<String, Value>) -> bool {
+    let has = |name: &str, text: &str| object.get(name).is_some_and(|value| value == text);
+    has("apiVersion", "v1")
+        && has("kind", "Secret")
+        && ["metadata", "data", "stringData"].iter().any(|name| object.contains_key(*name))
+}
+
+/// Returns true if `object` is a Secret or embeds one.
+pub fn contains_secret(object: &Map<String, Value>) -> bool {
+    is_secret(object) || object.values().any(embeds_secret)
+}
+
+fn embeds_secret(value: &Value) -> bool {
+    match value {
+        Value::Object(object) => contains_secret(object),
+        Value::Array(items) => items.iter().any(embeds_secret),
+        _ => false,
     }
 }

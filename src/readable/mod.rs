@@ -46,7 +46,10 @@ impl Renderer {
         let object = decode(value);
         match &self.mask {
             Some(mask) if is_secret_object(value, object.as_ref()) => {
-                let text = object.and_then(|object| print(mask.secret(object)));
+                let text = object.and_then(|mut object| {
+                    mask.object(&mut object);
+                    print(object)
+                });
                 Some(text.unwrap_or_else(|| format!("# This Secret cannot be decoded: {}\n", mask.placeholder(value))))
             }
             _ => print(object?),
@@ -60,7 +63,7 @@ impl Renderer {
     }
 }
 
-/// Returns true if `value` is a Kubernetes Secret.
+/// Returns true if `value` is a Kubernetes Secret, or an object that embeds one.
 pub fn is_secret(value: &[u8]) -> bool {
     is_secret_object(value, decode(value).as_ref())
 }
@@ -73,10 +76,13 @@ pub fn diff_lines(before: &str, after: &str) -> String {
 
 fn is_secret_object(value: &[u8], decoded: Option<&Object>) -> bool {
     if let Some(object) = decoded {
-        return object["apiVersion"] == "v1" && object["kind"] == "Secret";
+        return mask::contains_secret(object);
     }
-    // The API server writes the kind first in both encodings.
-    value.starts_with(br#"{"kind":"Secret""#) || Envelope::parse(value).is_some_and(|found| found.kind == "Secret")
+    let contains = |part: &[u8]| value.windows(part.len()).any(|window| window == part);
+    // The API server's `--storage-media-type` is protobuf, JSON or YAML.
+    Envelope::parse(value).is_some_and(|found| found.kind == "Secret")
+        || (value.starts_with(b"{") && contains(br#""kind":"Secret""#))
+        || (value.starts_with(b"apiVersion: v1\n") && contains(b"\nkind: Secret\n"))
 }
 
 /// The result always has `apiVersion` and `kind`.

@@ -91,6 +91,23 @@ fn secrets_are_masked_in_both_encodings_even_if_truncated() {
 }
 
 #[test]
+fn embedded_and_yaml_secrets_are_masked_but_references_are_not() {
+    let renderer = Renderer::new(false);
+    let holder = |inner: &serde_json::Value| {
+        let metadata = json!({ "annotations": { "applied": inner.to_string() } });
+        json!({ "apiVersion": "a/v1", "kind": "A", "metadata": metadata, "spec": { "objects": [inner] } }).to_string()
+    };
+    let secret = json!({ "apiVersion": "v1", "kind": "Secret", "stringData": { "a": "hunter2" } });
+    let truncated = secret.to_string().replace('}', "");
+    for value in [holder(&secret), truncated, "apiVersion: v1\ndata:\n  a: hunter2\nkind: Secret\n".to_owned()] {
+        let text = renderer.yaml(value.as_bytes()).unwrap();
+        assert!(text.contains("<masked") && !text.contains("hunter") && is_secret(value.as_bytes()), "{text}");
+    }
+    let reference = holder(&json!({ "apiVersion": "v1", "kind": "Secret", "name": "a" }));
+    assert!(!renderer.yaml(reference.as_bytes()).unwrap().contains("<masked"));
+}
+
+#[test]
 fn unknown_fields_are_numbered_and_other_values_are_left_to_the_caller() {
     let renderer = Renderer::new(false);
     let fields = [field(1, field(1, "a")), field(99, field(2, "new"))];

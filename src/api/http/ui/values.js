@@ -71,7 +71,7 @@ function dump(bytes) {
 /** Returns true if the member may be able to decode the value. Until it has, the value may be a Secret. */
 export function mayBeKubernetes(bytes) {
   const text = new TextDecoder().decode(bytes);
-  return text.startsWith('k8s\0') || text.startsWith('{"kind":"Secret"') || (/^\s*\{/.test(text) && text.includes('"apiVersion"'));
+  return text.startsWith('k8s\0') || text.startsWith('apiVersion: v1\n') || (/^\s*\{/.test(text) && /"apiVersion"|"kind":"Secret"/.test(text));
 }
 
 export const leaseId = (id) => BigInt.asUintN(64, BigInt(id)).toString(16);
