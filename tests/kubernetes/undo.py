@@ -35,7 +35,7 @@ MANUAL = Path(__file__).parents[2] / "docs/src/run/undo.md"
 CONFIGMAP_COUNT = 150
 
 
-def shell(plane: Plane, script: str, to: str = "") -> str:
+def shell(plane: Plane, script: str, to: str = "", reply: str = "") -> str:
     """Runs commands with the variables that the manual asks for."""
     programs = {"KELSON": os.path.abspath(os.environ["KELSON"]), "PATH": f"{os.environ['KUBE_BIN']}:{os.defpath}"}
     environment = programs | {
@@ -45,7 +45,8 @@ def shell(plane: Plane, script: str, to: str = "") -> str:
         "BACKUP": plane.path("backup"),
         "TO": to,
     }
-    return subprocess.check_output(["bash", "-ec", 'kelson() { "$KELSON" "$@"; }\n' + script], env=environment, text=True)
+    command = ["bash", "-ec", 'kelson() { "$KELSON" "$@"; }\n' + script]
+    return subprocess.check_output(command, env=environment, input=reply, text=True)
 
 
 def encrypt_secrets(plane: Plane) -> None:
@@ -127,7 +128,7 @@ def populate(plane: Plane) -> None:
 def undo(plane: Plane, revision: str) -> None:
     """Runs the code blocks of the manual, after a compaction has dropped `revision`."""
     section = MANUAL.read_text().partition("## A deleted Kubernetes namespace")[2]
-    wait, history, plan, apply = re.findall(r"```sh needs=kubernetes\n(.*?)```", section, re.DOTALL)
+    wait, history, restore, check = re.findall(r"```sh needs=kubernetes\n(.*?)```", section, re.DOTALL)
     shell(plane, wait)
     if plane.store == "etcd":
         shell(plane, 'kelson ctl snapshot save "$BACKUP"')
@@ -136,8 +137,8 @@ def undo(plane: Plane, revision: str) -> None:
     versions = shell(plane, history).partition("phase: Terminating")[0]
     to = str(int(re.findall(r"^revision (\d+)", versions, re.MULTILINE)[-1]) - 1)
     equal(to, revision, "the revision before the deletion:")
-    shell(plane, plan, to)
-    plane.write("undo.log", shell(plane, apply, to))
+    plane.write("undo.log", shell(plane, restore, to, "yes\n"))
+    shell(plane, check)
 
 
 def run(plane: Plane) -> None:

@@ -141,8 +141,20 @@ async fn a_prefix_without_keys_is_not_reported_as_unchanged() {
     let shell = Shell::new(&member.endpoint);
     write(&member, "/a=1").await;
     shell.expect("undo --prefix /a --to 2", 0, "no key differs").await;
-    shell.expect("undo --prefix /b --to 2", 0, "no key has this prefix").await;
+    shell.expect("undo --prefix /b --to 2", 0, "no key matches").await;
     shell.expect("diff --prefix /b 2", 0, "no key has this prefix").await;
+}
+
+#[tokio::test]
+async fn a_single_key_is_restored_without_the_keys_that_begin_with_it() {
+    let member = Member::start().await;
+    let shell = Shell::new(&member.endpoint);
+    write(&member, "/a=1 /ab=1 -/a /ab=2").await;
+    shell.expect("undo /a --to 3", 0, "Planned: restore 1\n").await;
+    shell.expect("undo --prefix /a --to 3 --planned-at 5 --apply", 1, "pass \"/a\" --to 3").await;
+    shell.expect("undo --prefix / a --to 3 --apply", 1, "unexpected argument a").await;
+    shell.expect("undo /a --to 3 --apply", 0, "Applied: restore 1\n").await;
+    assert_eq!(contents(&member).await, "/a=1 /ab=2");
 }
 
 #[tokio::test]

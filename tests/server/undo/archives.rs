@@ -167,3 +167,16 @@ async fn snapshot_files_reach_compacted_revisions() {
         shell.expect(&undo, 1, "s.db").await;
     }
 }
+
+#[tokio::test]
+async fn local_sources_are_read_without_a_temporary_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = backed_up_member(dir.path(), Config::for_test()).await;
+    let shell = Shell::new(&member.endpoint);
+    shell.expect("ctl snapshot save s.db", 0, "").await;
+    for from in [dir.path().to_str().unwrap(), "s.db"] {
+        let mut command = shell.command(format!("history /c --from {from}").as_bytes());
+        command.env("TMPDIR", shell.home.path().join("s.db/unusable"));
+        assert!(expect(command, 0, "set TMPDIR").await.contains("1 change"));
+    }
+}

@@ -1,13 +1,15 @@
 //! Tests of which saved plan `undo --apply` runs.
 
 use std::fs;
+use std::io::{self, Write};
 
 use kelson::Config;
 use serde_json::{Value, json};
 
 use super::archives::{backed_up_member, timeline};
-use super::{Shell, contents, write};
+use super::{Shell, compact, contents, expect, metric, write};
 use crate::common::{Member, until};
+use crate::processes::{skip, tool};
 
 const DAY_MILLIS: u64 = 86_400_000;
 /// A plan with details, as this build stores it. It is finished, and covers the prefix `/`.
@@ -35,7 +37,9 @@ async fn an_unapplied_plan_stops_a_mistyped_command() {
     let shell = Shell::new(&member.endpoint);
     write(&member, "/app/a=1 /apple=1 /b=1 -/app/a /apple=2 -/b").await;
     shell.expect("undo --prefix /app/ --to 4", 0, "Planned: restore 1").await;
-    for typed in ["/app --to 4", "/app/a --to 4", "/app/ --to 3", "/app --to 4 --planned-at 7"] {
+    for typed in
+        ["/app --to 4", "/app/a --to 4", "/app/ --to 3", "/app --to 4 --planned-at 7", "/app/ --to 3 --planned-at 7"]
+    {
         let advice = "pass --prefix \"/app/\" --to 4 --planned-at 7 --apply";
         shell.expect(format!("undo --apply --prefix {typed}"), 1, advice).await;
     }
@@ -48,6 +52,7 @@ async fn an_unapplied_plan_stops_a_mistyped_command() {
 
     shell.expect("undo --prefix / --to 6", 0, "Planned").await;
     move_plans_in_time(&shell, |millis| millis - DAY_MILLIS);
+    shell.expect("undo --prefix / --to 6 --apply", 1, "over a day old").await;
     shell.expect("undo --prefix /apple --to 6 --apply", 0, "Applied: revert 1").await;
 }
 
@@ -83,4 +88,60 @@ async fn a_relative_time_never_selects_the_plan_of_an_earlier_incident() {
     shell.expect(&apply, 0, "Undo to revision 7, as planned at revision 7").await;
     move_plans_in_time(&shell, |millis| millis + DAY_MILLIS);
     shell.expect(&apply, 1, "now means a time before that").await;
+}
+
+#[tokio::test]
+async fn a_relative_time_does_not_move_when_its_plan_is_named() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = backed_up_member(dir.path(), Config::for_test()).await;
+    let shell = Shell::new(&member.endpoint);
+    let plan = format!("undo --prefix / --to 0sago --from {}", dir.path().display());
+    shell.expect(&plan, 0, "Undo to revision 6").await;
+    write(&member, "/d=1").await;
+    until("a segment", async || timeline(dir.path()).is_some_and(|timeline| timeline.revision() == 7)).await;
+    shell.expect(format!("{plan} --planned-at 6 --apply"), 0, "Undo to revision 6").await;
+}
+
+#[tokio::test]
+async fn a_confirmed_plan_loads_its_source_once_and_keeps_later_changes() {
+    let member = Member::start().await;
+    let shell = Shell::new(&member.endpoint);
+    write(&member, "/a=1 /b=1 /c=1").await;
+    shell.expect("ctl snapshot save s.db", 0, "").await;
+    write(&member, "-/a /b=2 -/c").await;
+    let line = "undo --prefix / --to 4 --from s.db --confirm";
+    shell.expect(line, 1, "was not confirmed").await;
+    shell.expect(format!("{line} --apply"), 1, "either --apply or --confirm").await;
+    assert_eq!(contents(&member).await, "/b=2");
+
+    let has_watcher = async || metric(&member, "etcd_debugging_mvcc_watcher_total").await >= 1.0;
+    until("the end of the first watch", async || !has_watcher().await).await;
+    let (stdin, mut keyboard) = io::pipe().unwrap();
+    let mut command = shell.command(line.as_bytes());
+    command.stdin(stdin);
+    let review = async {
+        until("the watch", async || has_watcher().await).await;
+        fs::remove_file(shell.home.path().join("s.db")).unwrap();
+        write(&member, "/c=3 -/b").await;
+        until("the event", async || metric(&member, "etcd_debugging_mvcc_events_total").await >= 1.0).await;
+        compact(&member, 9).await;
+        keyboard.write_all(b"yes\n").unwrap();
+    };
+    tokio::join!(expect(command, 3, "Applied: restore 1, conflict 2"), review);
+    assert_eq!(contents(&member).await, "/a=1 /c=3");
+}
+
+#[tokio::test]
+async fn a_plan_after_which_etcd_has_grown_much_needs_permission_to_stall_it() {
+    let Some(etcd) = tool("etcd") else { return skip("etcd is not installed") };
+    let member = Member::start_etcd(&etcd).await;
+    let shell = Shell::new(&member.endpoint);
+    write(&member, "/a=1 -/a").await;
+    shell.expect("undo /a --to 2", 0, "").await;
+    edit_plans(&shell, |plan| {
+        let bytes = &mut plan["details"]["etcd_bytes"];
+        *bytes = (bytes.as_i64().unwrap() - (1 << 30)).into();
+    });
+    shell.expect("undo /a --to 2 --apply", 1, "or pass --allow-stall").await;
+    shell.expect("undo /a --to 2 --apply --allow-stall", 0, "Applied: restore 1").await;
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::{fs, io};
+use std::{env, fs, io};
 
 use kelson::config::Encryption;
 use kelson::internal::backup::catalog::RestorePoint;
@@ -11,15 +11,19 @@ use kelson::internal::persist::snapshot;
 use kelson::internal::state::{Meta, Store};
 use kelson::internal::storage::backend::RevisionKey;
 use kelson::internal::storage::data_file::DataFiles;
+use kelson::internal::storage::disk_space::require_free_space;
 use kelson::internal::storage::etcd_snapshot::{Bucket, SnapshotReader};
-use kelson::internal::storage::fs::encrypted;
+use kelson::internal::storage::fs::{RealDisk, encrypted};
 
 use super::replay::Backups;
 use super::state::{Origin, State, Step, Visitor};
-use super::{FROM, Keys, check_order, failure};
+use super::{FROM, Keys, check_order, failure, warn};
 use crate::args::{ExitError, Matches};
 use crate::cmd::backup::open_location;
 use crate::common::encryption;
+
+/// The temporary space that is required beyond the base backup, for the replayed writes.
+const HEADROOM_BYTES: u64 = 256 << 20;
 
 /// Opens `--from` and runs `action` on it, off the runtime because the readers block.
 pub(super) async fn read<T: Send + 'static>(
@@ -38,14 +42,17 @@ pub(super) enum Archive {
 
 impl Archive {
     fn open(from: &str, encryption: &Encryption, keys: &Keys) -> Result<Self, ExitError> {
-        let workspace = Workspace::temporary().map_err(failure)?;
-        if !from.contains("://")
-            && fs::metadata(from).map_err(|error| failure(format!("--from \"{from}\": {error}")))?.is_file()
-        {
-            let state = load_snapshot(Path::new(from), encryption, keys, &workspace.files).map_err(failure)?;
-            return Ok(Self::Snapshot(state.into()));
+        if !from.contains("://") {
+            let metadata = fs::metadata(from).map_err(|error| failure(format!("--from \"{from}\": {error}")))?;
+            if metadata.is_file() {
+                let files = workspace(metadata.len()).files;
+                let state = load_snapshot(Path::new(from), encryption, keys, &files).map_err(failure)?;
+                return Ok(Self::Snapshot(state.into()));
+            }
         }
         let (store, catalog) = open_location(from, encryption).map_err(failure)?;
+        let newest_base = catalog.timelines.last().and_then(|timeline| timeline.bases.last());
+        let workspace = workspace(newest_base.map_or(0, |base| base.bytes));
         Ok(Self::Backups(Backups::new(store, catalog, workspace).into()))
     }
 
@@ -72,6 +79,21 @@ impl Archive {
         check_order(first, last)?;
         visit(Step::Loaded { view: &state.view, first, last, unix_millis: None })
     }
+}
+
+/// Returns a place for about `bytes` of records. A Pod often has no writable temporary directory.
+fn workspace(bytes: u64) -> Workspace<'static> {
+    let dir = env::temp_dir();
+    let files = require_free_space(&RealDisk, &dir, bytes.saturating_add(HEADROOM_BYTES))
+        .and_then(|()| DataFiles::temporary_in(&dir))
+        .unwrap_or_else(|error| {
+            warn(&format!(
+                "keeping --from in memory, because {} is unusable ({error}): to avoid that, set TMPDIR",
+                dir.display()
+            ));
+            DataFiles::in_memory()
+        });
+    Workspace::new(files, &dir)
 }
 
 /// Returns the revision of `point` in a snapshot file.

@@ -9,10 +9,10 @@ use super::list::{List, Time};
 use super::live::{self, Events};
 use super::readable::{READABLE, Readable, SHOW_SECRETS};
 use super::scan::{PAGE_BYTES, PAGE_KEYS_MAX, Scan, Source};
-use super::server::{self, Server};
+use super::server::{self, ALLOW_STALL, Server};
 use super::state::Step;
 use super::{FROM, Keys, Output, PREFIX, check_order, failure, point_arg, search, warn};
-use crate::args::{Command, ExitError, Matches, switch};
+use crate::args::{Command, ExitError, Matches};
 use crate::common::{KEY_FILE, KMS};
 use crate::etcdctl::client::{Client, Settings};
 
@@ -34,15 +34,7 @@ With --write-out json (-w json), prints one JSON object per line.",
     example: "  kelson history /app/config
   kelson history --prefix /registry/deployments/shop/ --readable | less
   kelson history /app/config --from /backup/kelson 2026-12-19T01:00:00Z",
-    flags: &[
-        PREFIX,
-        FROM,
-        READABLE,
-        SHOW_SECRETS,
-        switch("allow-stall", "On etcd, use a watch, although etcd accepts no write while it reads its history."),
-        KEY_FILE,
-        KMS,
-    ],
+    flags: &[PREFIX, FROM, READABLE, SHOW_SECRETS, ALLOW_STALL, KEY_FILE, KMS],
     run: Some(|matches| Box::pin(run(matches))),
     ..Command::EMPTY
 };
@@ -66,7 +58,7 @@ async fn run(matches: Matches) -> Result<(), ExitError> {
     let from = point_arg(&matches, key_args, "FROM")?;
     let to = point_arg(&matches, key_args + 1, "TO")?.unwrap_or(RestorePoint::Newest);
     let settings = Settings::new(&matches).await?;
-    let query = Query { keys: keys.clone(), from, to, allows_stall: matches.is_on("allow-stall") };
+    let query = Query { keys: keys.clone(), from, to, allows_stall: matches.is_on(ALLOW_STALL.name) };
     let list = List::new(Output::new(&settings)?, Readable::new(&settings.matches), is_prefix);
     match matches.is_given(FROM.name) {
         true => archive::read(&matches, &keys, move |archive| list_archive(archive, &query, list)).await,

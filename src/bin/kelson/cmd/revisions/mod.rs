@@ -13,6 +13,7 @@ mod namespace;
 mod plan;
 mod readable;
 mod replay;
+mod report;
 mod scan;
 mod scope;
 mod search;

@@ -153,6 +153,9 @@ async fn check_namespace(namespace: &Keys, old: &Source<'_>, new: &Source<'_>) -
              history {key} helps to find"
         )));
     }
+    if Metadata::of(earlier.value()).is_none() {
+        warn("the Namespace object cannot be read: check that its deletion began after --to, and has finished");
+    }
     match new.first(namespace).await? {
         Some(current) if is_terminating(&current) => {
             return Err(failure("the namespace is still being deleted: wait until it is gone"));

@@ -26,7 +26,7 @@ use crate::args::ExitError;
 /// A plan for a relative time is valid for as long as that time lies back, within these bounds.
 const VALID_MILLIS_MIN: u64 = 60_000;
 const VALID_MILLIS_MAX: u64 = 15 * 60_000;
-/// An older plan belongs to another incident, and no longer suggests a typing error.
+/// An older plan belongs to another incident. It is outdated, and suggests no typing error.
 const PENDING_MILLIS_MAX: u64 = 24 * 3_600_000;
 
 /// The two points that determine a plan's writes.
@@ -45,11 +45,19 @@ struct Details {
     /// The time at which the plan was made, or finished.
     unix_millis: u64,
     is_finished: bool,
+    /// The size of etcd's database at that time, whose growth shows the cost of a watch.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    etcd_bytes: Option<i64>,
 }
 
 impl Plan {
     pub fn is_finished(&self) -> bool {
         self.details.as_ref().is_some_and(|details| details.is_finished)
+    }
+
+    fn is_abandoned(&self) -> bool {
+        let is_old = |details: &Details| age_millis(details.unix_millis) >= PENDING_MILLIS_MAX;
+        !self.is_finished() && self.details.as_ref().is_some_and(is_old)
     }
 
     /// Returns the flags that select this plan on any machine.
@@ -68,10 +76,11 @@ pub(super) struct Plans<'a> {
     name: String,
     scope: &'a Scope,
     is_relative: bool,
+    etcd_bytes: Option<i64>,
 }
 
 impl<'a> Plans<'a> {
-    pub fn new(cluster_id: u64, scope: &'a Scope, to: &str) -> Self {
+    pub fn new(cluster_id: u64, scope: &'a Scope, to: &str, etcd_bytes: Option<i64>) -> Self {
         let keys = scope.keys();
         let mut words = vec![base64(&keys.key), base64(&keys.range_end), to.to_owned()];
         words.extend(scope.namespace.clone());
@@ -80,7 +89,14 @@ impl<'a> Plans<'a> {
         let state_dir = env::var_os("XDG_STATE_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
         let dir = state_dir.or_else(|| Some(env::home_dir()?.join(".local/state"))).map(|dir| dir.join("kelson"));
         let stem = format!("undo-{cluster_id:016x}-");
-        Self { dir, name: format!("{stem}{hash}.json"), stem, scope, is_relative: to.trim_end().ends_with("ago") }
+        Self {
+            dir,
+            name: format!("{stem}{hash}.json"),
+            stem,
+            scope,
+            is_relative: to.trim_end().ends_with("ago"),
+            etcd_bytes,
+        }
     }
 
     /// Creates a plan without saving it.
@@ -89,7 +105,12 @@ impl<'a> Plans<'a> {
     }
 
     fn details(&self, is_finished: bool) -> Details {
-        Details { scope: self.scope.clone(), unix_millis: Clock::system().unix_millis(), is_finished }
+        Details {
+            scope: self.scope.clone(),
+            unix_millis: Clock::system().unix_millis(),
+            is_finished,
+            etcd_bytes: self.etcd_bytes,
+        }
     }
 
     /// Returns the plan that `--apply` refers to, or `None` if it may plan and apply at once.
@@ -99,6 +120,7 @@ impl<'a> Plans<'a> {
     pub fn select(&self, point: RestorePoint) -> Result<Option<Plan>, ExitError> {
         let own = match (self.load()?, point) {
             (Some(plan), RestorePoint::Time(millis)) if self.is_relative => check_relative(plan, millis)?,
+            (Some(plan), _) if plan.is_abandoned() => return Err(outdated(&plan, "it is over a day old")),
             (own, _) => own,
         };
         if own.is_some() {
@@ -116,16 +138,35 @@ impl<'a> Plans<'a> {
         }
     }
 
-    /// Fails if `--planned-at` names a plan that showed only some of the selected keys.
-    pub fn check_explicit(&self, planned_at: i64) -> Result<(), ExitError> {
+    /// Returns the saved plan that `--planned-at` names, if there is one. It fixes the revision of a
+    /// relative time, which has moved since.
+    ///
+    /// # Errors
+    /// Fails if that plan showed another revision, or only some of the selected keys.
+    pub fn select_explicit(&self, point: RestorePoint, planned_at: i64) -> Result<Option<Plan>, ExitError> {
         // This flag is the remedy for plans that cannot be read.
+        if let Ok(Some(own)) = self.load()
+            && own.planned_at == planned_at
+        {
+            return Ok(Some(own));
+        }
         let mut named = self.pending().unwrap_or_default();
         named.retain(|(plan, _)| plan.planned_at == planned_at);
-        let is_reviewed = named.iter().any(|(_, details)| details.scope.covers(self.scope));
+        let may_mean = |to: i64| match point {
+            RestorePoint::Revision(revision) => revision == to,
+            _ => !self.is_relative,
+        };
+        let is_reviewed = named.iter().any(|(plan, details)| may_mean(plan.to) && details.scope.covers(self.scope));
         match named.last() {
             Some((plan, details)) if !is_reviewed => Err(self.typing_error(plan, details)),
-            _ => Ok(()),
+            _ => Ok(None),
         }
+    }
+
+    /// Returns the size of etcd's database at the revision `planned_at`, if a readable plan records it.
+    pub fn etcd_bytes_at(&self, planned_at: i64) -> Option<i64> {
+        let plans = self.list().ok()?.into_iter().map(|(_, plan)| plan);
+        plans.filter(|plan| plan.planned_at == planned_at).filter_map(|plan| plan.details?.etcd_bytes).min()
     }
 
     fn typing_error(&self, plan: &Plan, details: &Details) -> ExitError {
@@ -218,12 +259,15 @@ fn check_relative(plan: Plan, to_millis: u64) -> Result<Option<Plan>, ExitError>
             timestamp::format(details.unix_millis)
         ))),
         Some(details) if age_millis(details.unix_millis) <= valid_millis => Ok(Some(plan)),
-        _ => Err(failure(format!(
-            "the plan for this --to is outdated, because --to now means a later time: plan again, without --apply; to \
-             run the old plan, pass {}",
-            plan.flags()
-        ))),
+        _ => Err(outdated(&plan, "--to now means a later time")),
     }
+}
+
+fn outdated(plan: &Plan, reason: &str) -> ExitError {
+    failure(format!(
+        "the plan for this --to is outdated, because {reason}: plan again, without --apply; to run the old plan, pass {}",
+        plan.flags()
+    ))
 }
 
 /// A time in the future counts as old too, because the clock must have been changed.

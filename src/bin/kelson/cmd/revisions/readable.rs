@@ -36,7 +36,7 @@ impl Readable {
 /// Formats the lines that differ, for use below a heading.
 pub(super) fn changed_lines(before: &str, after: &str) -> String {
     let lines = diff_lines(before, after);
-    indent("  ", if lines.is_empty() { "(no field differs)" } else { &lines })
+    indent("  ", if lines.is_empty() { "(no displayed field differs)" } else { &lines })
 }
 
 /// Puts a line break and `margin` before each line of `text`.

@@ -1,4 +1,4 @@
-//! The keys that an `undo` selects: a prefix, or the objects of a Kubernetes namespace.
+//! The keys that an `undo` selects: one key, a prefix, or the objects of a Kubernetes namespace.
 //!
 //! Below its `--etcd-prefix`, the API server stores a namespaced object at `RESOURCE/NAMESPACE/NAME`
 //! and any other at `RESOURCE/NAME`. RESOURCE has two segments for custom resources
@@ -17,26 +17,37 @@ pub(super) const NAMESPACE: Flag =
 pub(super) const ETCD_PREFIX: Flag =
     option("etcd-prefix", "PREFIX", "The API server's flag of this name, for --namespace. The default is /registry.");
 
+const DEFAULT_ETCD_PREFIX: &str = "/registry/";
+
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Scope {
     /// The prefix of all keys. With a namespace, it ends in a slash.
     pub prefix: Vec<u8>,
     pub namespace: Option<String>,
+    /// True if `prefix` is the only key.
+    #[serde(default)]
+    is_single: bool,
 }
 
 impl Scope {
     pub fn new(matches: &Matches) -> Result<Self, ExitError> {
         let is_label =
             |name: &str| !name.is_empty() && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
-        match (matches.is_given(PREFIX.name), matches.value(NAMESPACE.name)) {
-            (false, None) => Err(failure("required flag(s) \"prefix\" not set: pass --prefix or --namespace")),
+        let is_prefix = matches.is_given(PREFIX.name);
+        let namespace = matches.value(NAMESPACE.name);
+        matches.reject_args_after(usize::from(!is_prefix && namespace.is_none())).map_err(failure)?;
+        match (is_prefix, namespace) {
             (true, Some(_)) => Err(failure("pass either --prefix or --namespace")),
-            (true, None) if matches.is_given(ETCD_PREFIX.name) => Err(failure("--etcd-prefix requires --namespace")),
-            (true, None) => Ok(Self { prefix: prefix_bytes(matches), namespace: None }),
+            (_, None) if matches.is_given(ETCD_PREFIX.name) => Err(failure("--etcd-prefix requires --namespace")),
+            (true, None) => Ok(Self { prefix: prefix_bytes(matches), namespace: None, is_single: false }),
+            (false, None) => match matches.args.first() {
+                Some(key) if !key.is_empty() => Ok(Self { prefix: key.to_vec(), namespace: None, is_single: true }),
+                _ => Err(failure("required flag(s) \"prefix\" not set: pass a key, --prefix or --namespace")),
+            },
             (false, Some(name)) if is_label(name) => {
-                let root = matches.value(ETCD_PREFIX.name).unwrap_or("registry").trim_matches('/');
+                let root = matches.value(ETCD_PREFIX.name).unwrap_or(DEFAULT_ETCD_PREFIX).trim_matches('/');
                 let prefix = format!("/{root}/").replace("//", "/").into_bytes();
-                Ok(Self { prefix, namespace: Some(name.to_owned()) })
+                Ok(Self { prefix, namespace: Some(name.to_owned()), is_single: false })
             }
             (false, Some(name)) => Err(failure(format!("--namespace: {} is not a namespace's name", quote(name)))),
         }
@@ -44,7 +55,7 @@ impl Scope {
 
     /// Returns a range that contains all selected keys.
     pub fn keys(&self) -> Keys {
-        Keys::starting_with(&self.prefix)
+        if self.is_single { Keys::single(&self.prefix) } else { Keys::starting_with(&self.prefix) }
     }
 
     /// Returns the resource of a key below the API server's prefix, with its final slash.
@@ -72,10 +83,10 @@ impl Scope {
 
     /// Returns true if every key of `other` is known to be selected.
     pub fn covers(&self, other: &Self) -> bool {
-        self == other || (self.namespace.is_none() && other.prefix.starts_with(&self.prefix))
+        self == other || (self.namespace.is_none() && !self.is_single && other.prefix.starts_with(&self.prefix))
     }
 
-    /// Returns true if the two can share a key, or if one namespace's name begins with the other's.
+    /// Returns true if the two can share a key, or if the name of one begins with the other's.
     pub fn overlaps(&self, other: &Self) -> bool {
         let are_nested = |a: &[u8], b: &[u8]| a.starts_with(b) || b.starts_with(a);
         are_nested(&self.prefix, &other.prefix)
@@ -93,7 +104,9 @@ impl Scope {
 impl fmt::Display for Scope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.namespace {
-            Some(name) => write!(f, "--namespace {name}"),
+            Some(name) if self.prefix == DEFAULT_ETCD_PREFIX.as_bytes() => write!(f, "--namespace {name}"),
+            Some(name) => write!(f, "--namespace {name} --etcd-prefix {}", quote(&self.prefix)),
+            None if self.is_single => f.write_str(&quote(&self.prefix)),
             None => write!(f, "--prefix {}", quote(&self.prefix)),
         }
     }

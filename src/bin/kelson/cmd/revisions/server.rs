@@ -7,8 +7,11 @@ use tonic::metadata::MetadataValue;
 
 use super::backoff::with_backoff;
 use super::failure;
-use crate::args::ExitError;
+use crate::args::{ExitError, Flag, switch};
 use crate::etcdctl::client::{Client, Error};
+
+pub(super) const ALLOW_STALL: Flag =
+    switch("allow-stall", "On etcd, watch from an old revision, although etcd accepts no write while it catches up.");
 
 pub(super) enum Server {
     Kelson,
@@ -16,6 +19,15 @@ pub(super) enum Server {
     Etcd {
         used_bytes: Option<i64>,
     },
+}
+
+impl Server {
+    pub fn etcd_bytes(&self) -> Option<i64> {
+        match self {
+            Self::Kelson => None,
+            Self::Etcd { used_bytes } => *used_bytes,
+        }
+    }
 }
 
 /// Identifies the member to which `client` is connected.

@@ -1,8 +1,6 @@
 //! `kelson undo`: selects the plan and the earlier state, and reports what `writer` does with each
 //! key that differs from that state.
 
-use std::collections::BTreeMap;
-
 use kelson::internal::backup::catalog::RestorePoint;
 use serde_json::json;
 
@@ -10,22 +8,28 @@ use super::backoff::with_backoff;
 use super::deletions::Deletions;
 use super::namespace::Order;
 use super::plan::{Plan, Plans};
+use super::report::{self, Report};
 use super::scan::{Differences, Source};
 use super::scope::{ETCD_PREFIX, NAMESPACE, Scope};
+use super::server::{self, ALLOW_STALL, Server};
 use super::state::Origin;
 use super::writer::{Options, Outcome, Writer};
-use super::{FROM, INCOMPLETE, Keys, Output, PREFIX, archive, base64, failure, live, parse_point, server, warn};
+use super::{FROM, Keys, Output, PREFIX, archive, failure, live, parse_point, warn};
 use crate::args::{Command, ExitError, Matches, option, switch};
-use crate::common::{KEY_FILE, KMS, plural};
+use crate::common::{KEY_FILE, KMS};
 use crate::etcdctl::client::{Client, Settings};
+
+/// Limits on the writes since a plan, which etcd reads under its write lock when the watch starts.
+const ETCD_REVISIONS_MAX: i64 = 50_000;
+const ETCD_GROWTH_BYTES_MAX: i64 = 64 << 20;
 
 /// The `undo` command.
 pub const COMMAND: Command = Command {
     name: "undo",
-    usage: "--prefix PREFIX|--namespace NAME --to REVISION|TIME [--apply]",
-    long: "Writes an earlier state of a prefix back to a kelson or etcd cluster, as new revisions. Without
---apply, it prints the plan and remembers its revision in ~/.local/state/kelson. Keys that change
-after that revision are not overwritten. Keys whose lease has expired are listed and skipped.
+    usage: "KEY|--prefix PREFIX|--namespace NAME --to REVISION|TIME [--apply|--confirm]",
+    long: "Writes an earlier state of a key or a prefix back to a kelson or etcd cluster, as new revisions.
+Without --apply, it prints the plan and remembers its revision in ~/.local/state/kelson. Keys that
+change after that revision are not overwritten. Keys whose lease has expired are listed and skipped.
 
 --namespace restores a deleted Kubernetes namespace, including custom resources, while the control
 plane runs. It leaves out Events, and the Pods that controllers create again.
@@ -37,7 +41,7 @@ With --write-out json (-w json), prints one JSON object per line.",
     example: "  kelson undo --prefix /app/ --to 1200
   kelson undo --prefix /app/ --to 1200 --apply
   kelson undo --prefix /app/ --to 2026-12-19T01:07:33Z --from /backup/kelson
-  kelson undo --namespace shop --to '10m ago' --from /backup/kelson",
+  kelson undo --namespace shop --to '10m ago' --from /backup/kelson --confirm",
     flags: &[
         PREFIX,
         NAMESPACE,
@@ -45,14 +49,15 @@ With --write-out json (-w json), prints one JSON object per line.",
         option("to", "REVISION|TIME", "The state to write back. A time requires continuous backups in --from.")
             .required(),
         switch("apply", "Carry out the remembered plan, or a new plan if there is none for these keys."),
+        switch("confirm", "Print the plan, and apply it if you type yes. This loads --from only once."),
         switch("delete-new", "Also delete the keys that were created after --to."),
         option("planned-at", "REVISION", "Use the plan that was made at this revision, such as on another machine."),
         FROM,
         switch("allow-other-cluster", "Accept a --from that another cluster wrote."),
+        ALLOW_STALL,
         KEY_FILE,
         KMS,
     ],
-    args: Some(0),
     run: Some(|matches| Box::pin(run(matches))),
     ..Command::EMPTY
 };
@@ -61,6 +66,9 @@ async fn run(matches: Matches) -> Result<(), ExitError> {
     let scope = Scope::new(&matches)?;
     let keys = scope.keys();
     let is_applying = matches.is_on("apply");
+    if is_applying && matches.is_on("confirm") {
+        return Err(failure("pass either --apply or --confirm"));
+    }
     let mut point = parse_point("--to", matches.text("to"))?;
     let mut planned_at = matches.value("planned-at").map(parse_planned_at).transpose()?;
     let settings = Settings::new(&matches).await?;
@@ -70,8 +78,9 @@ async fn run(matches: Matches) -> Result<(), ExitError> {
         // The server may have accepted values above the client's default limit.
         client.bytes_max[0] = usize::MAX;
     }
-    let plans = Plans::new(live::header(&client, &keys).await?.cluster_id, &scope, matches.text("to"));
-    server::identify(&client).await?;
+    let cluster_id = live::header(&client, &keys).await?.cluster_id;
+    let server = server::identify(&client).await?;
+    let plans = Plans::new(cluster_id, &scope, matches.text("to"), server.etcd_bytes());
     let saved = if is_applying { select_plan(&plans, &scope, point, planned_at)? } else { None };
     if let Some(plan) = &saved {
         point = RestorePoint::Revision(plan.to);
@@ -92,7 +101,10 @@ async fn run(matches: Matches) -> Result<(), ExitError> {
     let mut deletions = None;
     let (source, order) = match planned_at {
         Some(revision) => {
-            check_plan_revision(&client, &keys, revision).await?;
+            let revisions_since = check_plan_revision(&client, &keys, revision).await? - revision;
+            if !matches.is_on(ALLOW_STALL.name) {
+                check_watch_cost(&server, revisions_since, plans.etcd_bytes_at(revision))?;
+            }
             deletions.insert(Deletions::after(revision, &keys)).read_during(&client, load).await?
         }
         None => load.await?,
@@ -101,7 +113,7 @@ async fn run(matches: Matches) -> Result<(), ExitError> {
         Some(revision) => revision,
         None => live::header(&client, &keys).await?.revision,
     };
-    let deletions = deletions.unwrap_or_else(|| Deletions::after(planned_at, &keys));
+    let mut deletions = deletions.unwrap_or_else(|| Deletions::after(planned_at, &keys));
     let revision = source.revision();
     if is_applying && revision < planned_at && matches!(&source, Source::Archive(state) if state.ends_early) {
         return Err(failure(format!(
@@ -118,35 +130,43 @@ async fn run(matches: Matches) -> Result<(), ExitError> {
         || json!({ "type": "plan", "to": revision, "planned_at": planned_at }),
     )?;
 
-    let mut report = Report { output, counts: BTreeMap::new() };
-    let mut add = |key: &[u8], outcome| report.add(key, outcome);
-    let options = Options { planned_at, is_applying, deletes_new, is_finished: plan.is_finished() };
-    let mut writer = Writer::new(&client, &keys, options, deletions, &mut add);
-    let result = match order {
-        Some(order) => order.write(&mut writer, &source, &current).await.map(|()| true),
-        None => {
-            let mut differences = Differences::new(&keys, source, current);
-            writer.run(&mut differences, &|_| true).await.map(|()| differences.has_found_keys())
+    let write_keys = async |is_applying: bool, deletions: &mut Deletions| {
+        let mut report = Report::new(output);
+        let mut add = |key: &[u8], outcome| report.add(key, outcome);
+        let options = Options { planned_at, is_applying, deletes_new, is_finished: plan.is_finished() };
+        let mut writer = Writer::new(&client, &keys, options, deletions, &mut add);
+        if let Some(order) = &order {
+            order.write(&mut writer, &source, &current).await?;
+        } else {
+            let mut differences = Differences::new(&keys, source.clone(), current.clone());
+            writer.run(&mut differences, &|_| true).await?;
+            report.has_keys = differences.has_found_keys();
         }
-    };
-    let has_keys = match result {
-        Err(ExitError { code, text }) if is_applying => {
-            let reason = text.as_deref().unwrap_or("stdout is closed");
-            return Err(ExitError::new(code, format!("{reason}\nThe undo is unfinished. Resume it with {flags}")));
+        if !report.has_keys {
+            warn(&format!("{scope} matches no key, at revision {revision} or now"));
         }
-        result => result?,
+        Ok::<_, ExitError>(report)
     };
-    if !has_keys {
-        warn(&format!("{scope} matches no key, at revision {revision} or now"));
+    if !is_applying {
+        let report = write_keys(false, &mut deletions).await?;
+        report.finish(false, &flags)?;
+        let has_writes = [Outcome::Restore, Outcome::Revert, Outcome::Delete].into_iter().any(|kind| report.has(kind));
+        if !matches.is_on("confirm") || !has_writes {
+            return Ok(());
+        }
+        deletions.read_during(&client, report::confirm()).await?;
     }
+    let report = write_keys(true, &mut deletions).await.map_err(|ExitError { code, text }| {
+        let reason = text.as_deref().unwrap_or("stdout is closed");
+        ExitError::new(code, format!("{reason}\nThe undo is unfinished. Resume it with {flags}"))
+    })?;
     // The same plan can write a key that was too large, once the limit has been raised.
-    if is_applying
-        && !report.counts.contains_key(&Outcome::TooLarge)
+    if !report.has(Outcome::TooLarge)
         && let Err(error) = plans.finish(&plan)
     {
         warn(&format!("cannot mark the plan as applied: {error}"));
     }
-    report.finish(is_applying, has_keys, &flags)
+    report.finish(true, &flags)
 }
 
 /// Returns the saved plan that `--apply` refers to, and tells the operator what will be done.
@@ -157,7 +177,7 @@ fn select_plan(
     planned_at: Option<i64>,
 ) -> Result<Option<Plan>, ExitError> {
     if let Some(revision) = planned_at {
-        return plans.check_explicit(revision).map(|()| None);
+        return plans.select_explicit(point, revision);
     }
     let plan = plans.select(point)?;
     match &plan {
@@ -183,7 +203,9 @@ fn remember(plans: &Plans<'_>, plan: &Plan, matches: &Matches, flags: &str) -> R
     let Err(error) = plans.save(plan) else { return Ok(()) };
     // An earlier plan would be lost too, and with it the protection of later writes.
     if matches.is_on("apply") && !matches.is_given("planned-at") {
-        return Err(failure(format!("cannot remember plans ({error}): pass the --planned-at that the plan printed")));
+        return Err(failure(format!(
+            "cannot remember plans ({error}): pass the --planned-at that the plan printed with its --to, or use --confirm"
+        )));
     }
     warn(&format!("cannot remember the plan ({error}): to apply or resume it, you must pass {flags}"));
     Ok(())
@@ -194,17 +216,30 @@ fn parse_planned_at(text: &str) -> Result<i64, ExitError> {
     revision.ok_or_else(|| failure(format!("--planned-at must be the revision that a plan printed, not \"{text}\"")))
 }
 
-/// Fails unless the cluster can list the deletions after the revision of an earlier plan.
-async fn check_plan_revision(client: &Client, keys: &Keys, revision: i64) -> Result<(), ExitError> {
+/// Returns the current revision. Fails unless the cluster can list the deletions after an earlier plan.
+async fn check_plan_revision(client: &Client, keys: &Keys, revision: i64) -> Result<i64, ExitError> {
     let current = live::header(client, keys).await?.revision;
     let problem = if revision > current {
         "is in the future"
     } else if live::is_compacted(client, keys, revision).await? {
         "is compacted, which hides later deletions"
     } else {
-        return Ok(());
+        return Ok(current);
     };
     Err(failure(format!("the plan's revision {revision} {problem}: plan again, without --apply and --planned-at")))
+}
+
+/// Fails if a watch from an earlier plan would hold up etcd's writes.
+fn check_watch_cost(server: &Server, revisions_since: i64, bytes_at_plan: Option<i64>) -> Result<(), ExitError> {
+    let Server::Etcd { used_bytes } = server else { return Ok(()) };
+    let growth_bytes = used_bytes.zip(bytes_at_plan).map_or(0, |(now, earlier)| now.saturating_sub(earlier));
+    if revisions_since > ETCD_REVISIONS_MAX || growth_bytes > ETCD_GROWTH_BYTES_MAX {
+        return Err(failure(format!(
+            "etcd would accept no write while it reads the {revisions_since} revisions since this plan: plan again with \
+             --confirm, or pass --allow-stall"
+        )));
+    }
+    Ok(())
 }
 
 async fn open_source<'a>(
@@ -234,54 +269,4 @@ async fn open_source<'a>(
         }
     }
     Ok(Source::Archive(state))
-}
-
-struct Report {
-    output: Output,
-    counts: BTreeMap<Outcome, u64>,
-}
-
-impl Report {
-    fn add(&mut self, key: &[u8], outcome: Outcome) -> Result<(), ExitError> {
-        *self.counts.entry(outcome).or_default() += 1;
-        let (name, note) = describe(outcome);
-        self.output.print(
-            || format!("{name:<9} {}{note}", self.output.quote(key)),
-            || json!({ "type": name, "key": base64(key) }),
-        )
-    }
-
-    fn finish(&self, is_applying: bool, has_keys: bool, flags: &str) -> Result<(), ExitError> {
-        let skipped: u64 = [Outcome::Conflict, Outcome::TooLarge].iter().filter_map(|kind| self.counts.get(kind)).sum();
-        let counts = || self.counts.iter().map(|(outcome, count)| (describe(*outcome).0, *count));
-        let list = counts().map(|(name, count)| format!("{name} {count}")).collect::<Vec<_>>().join(", ");
-        let counts: BTreeMap<_, _> = counts().collect();
-        self.output.print(
-            || match is_applying {
-                _ if !has_keys => "Nothing to undo: no key has this prefix".to_owned(),
-                _ if list.is_empty() => "Nothing to undo: no key differs".to_owned(),
-                true => format!("Applied: {list}"),
-                false => format!("Planned: {list}\nNothing was changed. To apply this plan, pass {flags}"),
-            },
-            || json!({ "type": "summary", "applied": is_applying, "complete": skipped == 0, "counts": counts }),
-        )?;
-        if is_applying && skipped > 0 {
-            let reason = format!("skipped {}: to review, plan again without --apply", plural(skipped, "key"));
-            return Err(ExitError::new(INCOMPLETE, reason));
-        }
-        Ok(())
-    }
-}
-
-/// Returns an outcome's name, and the note that follows the key in text output.
-fn describe(outcome: Outcome) -> (&'static str, &'static str) {
-    match outcome {
-        Outcome::Restore => ("restore", ""),
-        Outcome::Revert => ("revert", ""),
-        Outcome::Delete => ("delete", ""),
-        Outcome::Keep => ("keep", " (created since; see --delete-new)"),
-        Outcome::Expired => ("expired", " (skipped: its lease has expired)"),
-        Outcome::Conflict => ("conflict", " (skipped: changed after the plan was made)"),
-        Outcome::TooLarge => ("too-large", " (skipped: its transaction exceeds --max-request-bytes)"),
-    }
 }

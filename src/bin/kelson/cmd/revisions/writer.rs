@@ -73,7 +73,7 @@ pub(super) struct Writer<'a> {
     keys: &'a Keys,
     options: Options,
     report: Reporter<'a>,
-    deletions: Deletions,
+    deletions: &'a mut Deletions,
 }
 
 impl<'a> Writer<'a> {
@@ -81,7 +81,7 @@ impl<'a> Writer<'a> {
         client: &'a Client,
         keys: &'a Keys,
         options: Options,
-        deletions: Deletions,
+        deletions: &'a mut Deletions,
         report: Reporter<'a>,
     ) -> Self {
         Self { client, keys, options, report, deletions }
@@ -109,9 +109,12 @@ impl<'a> Writer<'a> {
                 return Ok(());
             }
             self.settle(&batch).await?;
-            // The scan has passed these keys, so our own deletions need not use up the limit.
-            for difference in &batch {
-                self.deletions.remove(difference.key());
+            // The scan has passed these keys, so our own deletions need not use up the limit. After
+            // a dry run, `--confirm` scans them again.
+            if self.options.is_applying {
+                for difference in &batch {
+                    self.deletions.remove(difference.key());
+                }
             }
         }
     }
