@@ -44,9 +44,9 @@ export async function open(failures, told = () => {}) {
     if (exceptionDetails) throw new Error(exceptionDetails.exception?.description ?? exceptionDetails.text);
     return result.value;
   };
-  /** Waits until an expression holds, ten seconds at most. */
+  /** Waits until an expression holds, for at least a minute before it gives up. */
   const holds = async (expression) => {
-    for (let left = 100; left; left--) {
+    for (let left = 600; left; left--) {
       if (await evaluate(expression)) return true;
       await pause(100);
     }

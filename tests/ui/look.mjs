@@ -32,7 +32,11 @@ const show = async (url) => {
   await tell('Page.navigate', { url: 'about:blank' });
   await tell('Page.navigate', { url });
 };
-const press = (text, within = 'body') => evaluate(`[...document.querySelector('${within}').querySelectorAll('button')].find((button) => button.textContent === '${text}').click()`);
+const press = async (text, within = 'body') => expect(await holds(`{
+  const button = [...document.querySelector('${within}').querySelectorAll('button:enabled')].find((button) => button.textContent === '${text}');
+  button?.click();
+  Boolean(button);
+}`), `no button ${text}`);
 const type = async (text) => {
   for (const letter of text) await tell('Input.dispatchKeyEvent', { type: 'char', text: letter });
 };
@@ -97,11 +101,13 @@ const chosen = await evaluate(`{
   second.textContent;
 }`);
 await pause(2000);
-expect(await evaluate("document.querySelector('#detail h2').textContent") === chosen, 'a key is shown that was chosen before another');
+expect(await holds(`document.querySelector('#detail h2').textContent === '${chosen}'`), 'a key is shown that was chosen before another');
 await press('Watch');
-// The stream is open before anything is written.
-await pause(500);
-await ask('kv/put', { key: base64('/registry/pods/shop/web-1'), value: pod('web-1') });
+// The page does not show when its watch has started.
+for (let attempt = 0; attempt < 600 && !(await evaluate("document.querySelector('#changes').textContent")); attempt++) {
+  await ask('kv/put', { key: base64('/registry/pods/shop/web-1'), value: pod('web-1') });
+  await pause(100);
+}
 expect(await holds("document.querySelectorAll('#changes li').length > 0"), 'no changes are shown');
 await show(`${cluster.endpoints[0]}/ui#/keys/100%`);
 expect(await shows('3 of 3 members healthy'), 'an address that somebody typed ends the page');

@@ -84,7 +84,7 @@ async function runWorkload() {
 
 async function waitFor(selector, pattern = /./) {
   const expression = `${pattern}.test(document.querySelector('${selector}')?.textContent ?? '')`;
-  for (let attempt = 0; !(await browser.holds(expression)); attempt++) assert(attempt < 3, `never true: ${expression}`);
+  assert(await browser.holds(expression), `never true: ${expression}`);
 }
 
 async function capture(view, scroll = 'scrollTo(0, 0)') {

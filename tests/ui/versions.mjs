@@ -9,12 +9,10 @@ import { once } from 'node:events';
 import { mkdtempSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join, resolve } from 'node:path';
-import { open } from './browser.mjs';
+import { open, pause } from './browser.mjs';
 import { pod, secret } from './cluster.mjs';
 
 const [kelson = 'target/debug/kelson', screenshot] = process.argv.slice(2);
-/** Each wait takes up to ten seconds. */
-const WAITS_MAX = 6;
 
 const member = spawn(kelson, ['dev'], { stdio: ['pipe', 'pipe', 'ignore'] });
 const { endpoint } = JSON.parse((await once(member.stdout, 'data'))[0]);
@@ -33,18 +31,19 @@ const remove = (key) => call('kv/deleterange', { key: base64(key) });
 
 const textOf = (selector) => browser.evaluate(`document.querySelector('${selector}').textContent`);
 async function until(expression) {
-  for (let wait = 1; !(await browser.holds(expression)); wait++) assert(wait < WAITS_MAX, `${expression}: ${await textOf('#keys')} ${scriptErrors}`);
+  if (!(await browser.holds(expression))) assert.fail(`${expression}: ${await textOf('#keys')} ${scriptErrors}`);
 }
 const matches = (selector, pattern) => until(`${pattern}.test(document.querySelector('${selector}')?.textContent ?? '')`);
 async function click(selector) {
   await matches(selector, /./);
   await browser.evaluate(`document.querySelector('${selector}').click()`);
 }
-const compareWith = (index) => browser.evaluate(`{
-  const menu = document.querySelector('[name=compared]');
+const choose = (name, index) => browser.evaluate(`{
+  const menu = document.querySelector('[name=${name}]');
   menu.value = ${index};
   menu.dispatchEvent(new Event('change'));
 }`);
+const compareWith = (index) => choose('compared', index);
 async function list(prefix) {
   await browser.tell('Page.navigate', { url: 'about:blank' });
   await browser.tell('Page.navigate', { url: `${endpoint}/ui#/keys/${encodeURIComponent(prefix)}` });
@@ -68,7 +67,10 @@ async function checkSecrets() {
 
   await click('#live');
   // The page does not show when its watch has started.
-  for (let attempt = 0; attempt < 1000 && !(await textOf('#changes')); attempt++) await put('/secret', secret('hunter4'));
+  for (let attempt = 0; attempt < 1000 && !(await textOf('#changes')); attempt++) {
+    await put('/secret', secret('hunter4'));
+    await pause(100);
+  }
   await matches('#changes', /Kubernetes object/);
 }
 
@@ -103,8 +105,10 @@ async function checkDeletedKeys() {
 
 async function checkUndoCommands() {
   for (const key of ["/odd/it's $(echo a) `echo b` <em>*\\", "/odd/\n'\xff1!"]) {
+    await put(`${key}0`, base64('earlier'));
     await put(key, base64('kept'));
     await remove(key);
+    await put(`${key}0`, base64('later'));
     await list('/odd/');
     await click('#deleted');
     await matches('#count', /deletions/);
@@ -113,8 +117,20 @@ async function checkUndoCommands() {
     const command = await textOf('.undo pre');
     execFileSync('bash', ['-ec', `kelson() { "$KELSON" "$@"; }; ${command}; ${command} --apply`], { env: { PATH: process.env.PATH, HOME: directory, KELSON: resolve(kelson) } });
     assert.equal((await call('kv/range', { key: base64(key) })).kvs[0].value, base64('kept'));
+    assert.equal((await call('kv/range', { key: base64(`${key}0`) })).kvs[0].value, base64('later'));
     assert.equal(await browser.evaluate("document.querySelectorAll('em').length"), 0);
   }
+}
+
+async function checkDeletedNamespace() {
+  const key = '/registry/namespaces/shop';
+  const namespace = (metadata) => base64(JSON.stringify({ apiVersion: 'v1', kind: 'Namespace', metadata }));
+  const { header } = await put(key, namespace({}));
+  await put(key, namespace({ deletionTimestamp: '2026-12-19T01:07:33Z' }));
+  await remove(key);
+  await openKey(key, /already deleting this version/);
+  await choose('selected', 2);
+  await matches('.undo pre', new RegExp(`--to=${header.revision} --namespace=shop$`));
 }
 
 async function checkPermissions() {
@@ -137,7 +153,7 @@ async function checkPermissions() {
 
 try {
   await browser.resize([1280, 1200]);
-  for (const check of [checkSecrets, checkOtherValues, checkDeletedKeys, checkUndoCommands, checkPermissions]) await check();
+  for (const check of [checkSecrets, checkOtherValues, checkDeletedKeys, checkUndoCommands, checkDeletedNamespace, checkPermissions]) await check();
   assert.deepEqual(scriptErrors, []);
   console.log('ok');
 } finally {

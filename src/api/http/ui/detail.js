@@ -79,12 +79,15 @@ async function compare(pair, form, isRevealed) {
   return lines.length > COLOURED_LINES_MAX ? [text] : lines.map((line) => make('span', { className: LINE_CLASSES[line[0]] ?? '' }, line));
 }
 
-function undoAdvice(key, version) {
+function undoAdvice({ key, versions, selected }, text) {
+  if (/^ {2}deletionTimestamp: /m.test(text)) return note('Kubernetes was already deleting this version. To restore the object, select an earlier one.');
+  // A Namespace is deleted with its objects, and must be restored after them.
+  const namespace = versions[0].isDeletion && /^\/registry\/namespaces\/([a-z\d-]+)$/.exec(nameOf(key))?.[1];
   const user = sessionStorage.getItem('token') && sessionStorage.getItem('user');
-  const command = undoCommand(key, version.until, { endpoint: advertisedUrl(), user });
+  const command = undoCommand(key, versions[selected].until, { endpoint: advertisedUrl(), user, namespace });
   if (!command) return note('A command line cannot name this key, because it contains a NUL byte. Run kelson undo on a shorter prefix.');
   return make('div', { className: 'undo' }, make('h3', {}, 'Restore this version'),
-    note('This command prints a plan, which also covers the keys that begin with this key. Review the plan, then repeat the command with --apply.'),
+    note(`This command prints a plan for ${namespace ? 'the namespace and its objects' : 'this key only'}. Review the plan, then repeat the command with --apply.`),
     make('pre', {}, command));
 }
 
@@ -127,7 +130,7 @@ async function elementsOf(view) {
       isSensitive ? toggle('Show secret', isRevealed, { isRevealed: !isRevealed }) : null),
     make('pre', { tabIndex: 0 }, ...content),
     view.end ? note(view.end) : make('button', { type: 'button', name: 'older', onclick: () => draw(key, readOlder) }, 'Older revisions'),
-    version.until ? undoAdvice(key, version) : '',
+    version.until ? undoAdvice(view, forms[0][1]) : '',
   ];
 }
 

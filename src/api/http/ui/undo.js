@@ -11,8 +11,11 @@ function shellWord(bytes) {
 }
 
 /** Returns null for a key with a NUL byte, which no argument can contain. */
-export function undoCommand(key, revision, { endpoint, user }) {
+export function undoCommand(key, revision, { endpoint, user, namespace }) {
   if (key.includes(0)) return null;
   const flag = (name, text) => (text ? ` --${name}=${shellWord(encode(text))}` : '');
-  return `kelson undo${flag('endpoints', endpoint)}${flag('user', user)} --prefix=${shellWord(key)} --to=${revision}`;
+  const command = `kelson undo${flag('endpoints', endpoint)}${flag('user', user)} --to=${revision}`;
+  if (namespace) return command + flag('namespace', namespace);
+  const looksLikeFlag = String.fromCharCode(key[0]) === '-';
+  return `${command} ${looksLikeFlag ? '-- ' : ''}${shellWord(key)}`;
 }
