@@ -7,8 +7,8 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use crate::chaosfs::{ChaosFs, Directories};
+use crate::locate::binary_of;
 use crate::resolver::Resolver;
-use crate::target::binary_of;
 use crate::verdict::Verdict;
 
 /// A prerequisite and the result of checking it.

@@ -46,7 +46,8 @@ pub async fn observe(
         seen.hash_before = client.hash_at(before.revision).await?;
     }
     let mut leases = BTreeMap::new();
-    for id in client.leases().await? {
+    // The checker still reports every granted lease that is not listed.
+    for id in client.leases().await.or_else(|error| if error.is_unsupported() { Ok(Vec::new()) } else { Err(error) })? {
         // Skip a lease that expires between the two calls.
         if let Some(lease) = client.lease(id).await? {
             leases.insert(id, lease);

@@ -12,10 +12,10 @@ use serde::Serialize;
 pub struct RunDir(PathBuf);
 
 impl RunDir {
-    /// Creates `out`, or by default `runs/<name>-<time>-<seed>` in the harness's directory.
+    /// Creates `out`, or by default `<name>-<time>-<seed>` in [`crate::locate::runs`].
     pub fn create(out: Option<&Path>, name: &str, seed: u64) -> io::Result<Self> {
         let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-        let default = || Path::new(env!("CARGO_MANIFEST_DIR")).join("runs").join(format!("{name}-{seconds}-{seed}"));
+        let default = || crate::locate::runs().join(format!("{name}-{seconds}-{seed}"));
         let path = out.map_or_else(default, Path::to_owned);
         let made = std::fs::create_dir_all(&path).and_then(|()| path.canonicalize());
         made.map(Self).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
@@ -25,7 +25,7 @@ impl RunDir {
     /// abort before writing its own.
     pub fn begin(out: Option<&Path>, name: &str, seed: u64) -> io::Result<Self> {
         let dir = Self::create(out, name, seed)?;
-        dir.remove("verdict.json")?;
+        ["verdict.json", "failure.txt", "api.txt"].iter().try_for_each(|name| dir.remove(name))?;
         Ok(dir)
     }
 

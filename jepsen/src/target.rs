@@ -14,7 +14,9 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::chaosfs::TornPages;
 use crate::client::Client;
+use crate::locate::binary_of;
 use crate::log_pipe::LogPipe;
 use crate::storage::Storage;
 use crate::tls::Files;
@@ -52,9 +54,13 @@ const UNKNOWN_FLAG: &str = "flag provided but not defined";
 /// Prefixes of the line that explains an exit, if a long stack trace or usage text follows.
 const CAUSES: [&str; 3] = [UNKNOWN_FLAG, "panic: ", "fatal error: "];
 
-/// Hint appended to the error when etcd is not found.
-const GET_ETCD: &str = "; download etcd-v3.7.3-linux-amd64.tar.gz from https://github.com/etcd-io/etcd/releases and install `etcd` \
-     at that path, or set KELSON_PEERS to the directory that contains it";
+/// Time limit for the start that shows whether a server accepts etcd's flags.
+const TRIAL_START_MAX: Duration = Duration::from_secs(60);
+/// The advice for a server that does not start on an empty directory.
+const WRAPPER_HINT: &str = "Nothing was tested. The harness starts a server with etcd's flags: --name, --data-dir, \
+    --listen-client-urls, --advertise-client-urls, --listen-peer-urls, --initial-advertise-peer-urls and \
+    --initial-cluster. If yours has other flags, pass a wrapper script as --binary that translates them and ends with \
+    `exec`. To test a running server, use `jepsen run --endpoints`.";
 
 /// The launch settings that all members share.
 #[derive(Clone, Debug, Default, serde::Serialize)]
@@ -73,6 +79,8 @@ pub struct Template {
     pub link_delay_ms: u64,
     /// The conditions of kelson's storage. `None` leaves the choice to the test.
     pub storage: Option<Vec<Storage>>,
+    /// The model of torn pages. See [`Template::torn_pages`] for the default.
+    pub torn_pages: Option<TornPages>,
 }
 
 /// The launch settings of one member.
@@ -131,28 +139,9 @@ impl ServerFailed {
     }
 }
 
-/// Returns the expected path of a target's binary, and a hint for when it is missing.
-fn binary_path(target: &str, home: &Path, peers: Option<PathBuf>) -> (PathBuf, &'static str) {
-    match target {
-        "etcd" => (peers.unwrap_or_else(|| home.join(".cache/kelson-peers")).join("etcd"), GET_ETCD),
-        "kelson" => (
-            Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/release/kelson"),
-            "; build it with `cargo build --release`, or pass --binary",
-        ),
-        path => match path.strip_prefix("~/") {
-            Some(rest) => (home.join(rest), ""),
-            None => (PathBuf::from(path), ""),
-        },
-    }
-}
-
-/// Resolves a target to a binary: `kelson`, `etcd` (in `KELSON_PEERS` or `~/.cache/kelson-peers`)
-/// or a path.
-pub fn binary_of(target: &str) -> io::Result<PathBuf> {
-    let variable = |name: &str| std::env::var_os(name).map(PathBuf::from);
-    let (binary, how) = binary_path(target, &variable("HOME").unwrap_or_default(), variable("KELSON_PEERS"));
-    std::fs::canonicalize(&binary)
-        .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}{how}", binary.display())))
+/// Returns true for kelson's `--version` output. The word alone could be part of a file name.
+pub fn is_kelson_version(version: &str) -> bool {
+    version.contains("Git SHA: kelson")
 }
 
 /// Returns a command prefix that makes the kernel kill the child when the spawning thread exits for
@@ -169,9 +158,28 @@ impl Template {
         Ok(Self { binary, arguments, port: free_ports()?, ..Self::default() })
     }
 
-    /// Returns true if the binary's file name starts with `etcd`.
-    pub fn is_etcd(&self) -> bool {
-        self.binary.file_name().is_some_and(|name| name.to_string_lossy().starts_with("etcd"))
+    /// Returns the model of torn pages. By default, only kelson must tolerate garbage.
+    pub fn torn_pages(&self) -> TornPages {
+        self.torn_pages.unwrap_or_else(|| if self.is_kelson() { TornPages::Garbage } else { TornPages::Sectors })
+    }
+
+    /// Converts the error of a start on an empty directory. For any server but kelson, the likely
+    /// cause is its flags, which is no violation.
+    pub fn first_start_error(&self, error: anyhow::Error) -> anyhow::Error {
+        if self.is_kelson() { error } else { anyhow::anyhow!("{error:#}\n{WRAPPER_HINT}") }
+    }
+
+    /// Starts any server but kelson once without faults, so that no fault is blamed for its flags.
+    pub async fn try_start(&self) -> anyhow::Result<()> {
+        if self.is_kelson() {
+            return Ok(());
+        }
+        let dir = tempfile::Builder::new().prefix("jepsen-").tempdir()?;
+        let data_dir = dir.path().join("data");
+        std::fs::create_dir(&data_dir)?;
+        let mut server = self.start(&data_dir, &dir.path().join("server.log"))?;
+        let Err(error) = server.ready(TRIAL_START_MAX).await else { return Ok(()) };
+        Err(self.first_start_error(anyhow::anyhow!("the server failed to start: {error}: {}", server.log_tail())))
     }
 
     /// Returns true if the binary is dynamically linked, so that a library can be preloaded. This
@@ -261,7 +269,7 @@ impl Template {
     /// Returns true for kelson, which must tolerate more faults than etcd and has its own peer
     /// protocol.
     pub fn is_kelson(&self) -> bool {
-        self.version().contains("kelson")
+        is_kelson_version(&self.version())
     }
 
     /// Returns the SHA-256 of the binary, or an empty string if `sha256sum` is missing.
@@ -562,13 +570,18 @@ mod tests {
         assert!(!ServerFailed::from_log(String::new(), &log).is::<ServerFailed>());
     }
 
+    #[tokio::test]
+    async fn rejection_of_the_flags_in_any_words_suggests_a_wrapper() {
+        let error = Template::new("cat", Vec::new()).unwrap().try_start().await.unwrap_err();
+        assert!(!error.is::<ServerFailed>() && error.to_string().contains("wrapper script"), "{error}");
+    }
+
     #[test]
-    fn binary_path_honours_kelson_peers_and_home() {
-        let of =
-            |target: &str, peers: Option<&str>| binary_path(target, Path::new("/home/me"), peers.map(PathBuf::from)).0;
-        assert_eq!(of("etcd", Some("/opt/peers")), Path::new("/opt/peers/etcd"));
-        assert_eq!(of("etcd", None), Path::new("/home/me/.cache/kelson-peers/etcd"));
-        assert_eq!((of("~/mine", None), of("/x", None)), (PathBuf::from("/home/me/mine"), PathBuf::from("/x")));
+    fn file_name_does_not_select_the_disk_model() {
+        for name in ["/absent/etcd-mine", "/absent/mine", "/absent/kelson"] {
+            assert_eq!(Template { binary: name.into(), ..Template::default() }.torn_pages(), TornPages::Sectors);
+        }
+        assert!(!is_kelson_version("/opt/kelson-peers/mine version 1.0"));
     }
 
     #[test]

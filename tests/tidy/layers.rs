@@ -30,6 +30,7 @@ const KELSON: Layers = &[
 ];
 
 const JEPSEN: Layers = &[
+    &["cli"],
     &["run"],
     &["export", "observe", "report"],
     &["check"],
@@ -42,7 +43,8 @@ const JEPSEN: Layers = &[
     &["chaosfs", "client", "model", "plan", "run_dir", "storage", "workload"],
     &["history"],
     &["api"],
-    &["log_pipe", "operator", "overload", "proto", "resolver", "rng", "shrink"],
+    &["decoded"],
+    &["locate", "log_pipe", "operator", "overload", "progress", "proto", "resolver", "rng", "shrink"],
 ];
 
 const SIM: Layers = &[

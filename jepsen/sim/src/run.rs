@@ -127,7 +127,10 @@ pub fn run(plan: Plan, prints: bool) -> (Outcome, Vec<(Duration, String)>) {
     let mut inconclusive = Vec::new();
     let (findings, gaps) = judge(&cluster, healed);
     for finding in findings {
-        let anomalies = finding.anomalies.iter().map(|one| format!("{} {}: {}", finding.checker, one.name, one.text));
+        let anomalies = finding
+            .anomalies
+            .iter()
+            .map(|one| format!("{} {}: {}{}", finding.checker, one.name, one.text, one.details));
         failures.extend(anomalies.take(3));
         if finding.judgement == Judgement::Unknown {
             inconclusive.extend(finding.undecided.iter().map(|why| format!("{}: {why}", finding.checker)));

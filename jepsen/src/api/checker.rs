@@ -9,27 +9,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::auth_requests::ROOT;
+use super::explain::Trail;
 use super::members::Members;
 use super::message::{Outcome, Record, Request, Response};
 use super::model::Model;
+use super::support::{BUILT_IN_KEYS, Support, is_new_store};
 
 /// In a cluster, an indeterminate write counts as lost once its member has acknowledged a write
 /// that was sent this much later. It exceeds the servers' timeouts and the duration of any fault.
 pub const HORIZON: Duration = Duration::from_secs(30);
 /// Maximum number of candidates explored for one step.
 const CANDIDATES_MAX: usize = 5000;
-/// Characters shown on each side of the first difference between two responses.
-const CONTEXT_CHARS: usize = 150;
-/// Maximum number of characters shown of a request.
-const REQUEST_CHARS_MAX: usize = 2000;
 
 /// The reason why the checker stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// The model cannot explain the record with this ID.
+    /// The model cannot explain the record with this ID. The text's first line is a summary.
     Anomaly(u64, String),
     /// The indeterminate writes allow too many states.
     Undecided(String),
+}
+
+/// The result of the search for one step.
+enum Linearized {
+    Candidates(Vec<Candidate>),
+    /// The position of a record that no candidate explains, and the likeliest prediction for it.
+    Mismatch(usize, Box<Outcome>),
 }
 
 #[derive(Clone, Default)]
@@ -64,6 +69,10 @@ pub struct Checker {
     /// The first failure.
     pub failure: Option<Failure>,
     is_tolerant: bool,
+    is_announcing: bool,
+    trail: Trail,
+    /// The server's lacks. Only a tolerant checker learns them.
+    pub support: Support,
     /// The ID and description of each method's first anomaly that did not stop the checker.
     pub differences: BTreeMap<&'static str, (u64, String)>,
 }
@@ -81,15 +90,29 @@ impl Checker {
             checked: 0,
             failure: None,
             is_tolerant: false,
+            is_announcing: false,
+            trail: Trail::default(),
+            support: Support::default(),
             differences: BTreeMap::new(),
         }
     }
 
-    /// Makes the checker continue after a wrong read or rejection, so that a missing RPC or field
-    /// does not hide later anomalies. The caller must report [`Checker::differences`].
+    /// Makes the checker skip what the server lacks, and continue after a wrong read or rejection.
+    /// The caller must report the lacks and [`Checker::differences`].
     #[must_use]
     pub fn tolerant(self) -> Self {
         Self { is_tolerant: true, ..self }
+    }
+
+    /// Makes the checker print each anomaly when it finds it.
+    #[must_use]
+    pub fn announcing(self) -> Self {
+        Self { is_announcing: true, ..self }
+    }
+
+    /// Returns true if the server lacks some of a service or method, such as `Auth/` or `KV/Txn`.
+    pub fn lacks(&self, prefix: &str) -> bool {
+        self.support.lacks(prefix)
     }
 
     /// Returns the state that assumes the fewest indeterminate writes.
@@ -104,11 +127,21 @@ impl Checker {
 
     /// Returns true if a current candidate predicts the outcome.
     pub(super) fn predicts(&self, record: &Record) -> bool {
-        self.candidates.iter().any(|candidate| predict(&mut candidate.model.clone(), record) == record.outcome)
+        !self.is_judged(record)
+            || self
+                .candidates
+                .iter()
+                .any(|candidate| self.predict(&mut candidate.model.clone(), record) == record.outcome)
     }
 
     /// Checks concurrent records that began after all earlier ones had completed.
     pub fn push(&mut self, step: &[Record]) {
+        if self.is_tolerant {
+            for record in step {
+                self.support.learn(record);
+                self.adopt_built_in_keys(record);
+            }
+        }
         self.deferred.push(step.to_vec());
         // Only a lone record shows the revision at the end of its step.
         let bound = if let [record] = step { record.revision() } else { None };
@@ -120,8 +153,47 @@ impl Checker {
         for step in std::mem::take(&mut self.deferred) {
             if self.failure.is_none() {
                 self.failure = self.check(&step, bound.unwrap_or(i64::MAX)).err();
+                if let Some(Failure::Anomaly(_, text)) = &self.failure {
+                    self.announce(text);
+                }
             }
         }
+    }
+
+    /// Starts the model from the first response, if that lists the keys of a new server.
+    fn adopt_built_in_keys(&mut self, record: &Record) {
+        if let (0, Outcome::Ok(response @ Response::Range(range))) = (self.checked, &record.outcome)
+            && !range.kvs.is_empty()
+            && range.kvs.iter().all(|kv| BUILT_IN_KEYS.iter().any(|key| kv.key == key))
+            && is_new_store(range.kvs.len(), response.revision())
+        {
+            self.candidates[0].model.store.adopt(&range.kvs, response.revision());
+        }
+    }
+
+    /// Prints the first anomaly in full. Later ones often follow from it, so they get one line.
+    fn announce(&self, text: &str) {
+        if self.is_announcing {
+            let shown = if self.differences.is_empty() { text } else { text.lines().next().unwrap_or(text) };
+            println!("ANOMALY: {shown}");
+        }
+    }
+
+    fn is_judged(&self, record: &Record) -> bool {
+        record.is_served() && !(self.is_tolerant && record.is_unsupported())
+    }
+
+    /// Returns true if the model stays usable without this record. A wrong response to the read
+    /// that opens every session means that the revisions have diverged.
+    fn is_skippable(&self, record: &Record) -> bool {
+        let has_effect = record.request.may_write() && matches!(record.outcome, Outcome::Ok(_));
+        self.is_tolerant && !has_effect && record.request != self.support.barrier()
+    }
+
+    fn predict(&self, model: &mut Model, record: &Record) -> Outcome {
+        let mut predicted = predict(model, record);
+        self.support.reduce(&mut predicted);
+        predicted
     }
 
     fn check(&mut self, step: &[Record], revision_max: i64) -> Result<(), Failure> {
@@ -131,28 +203,34 @@ impl Checker {
                 self.candidates.iter_mut().for_each(|candidate| candidate.unapplied.extend([record.id]));
             }
         }
-        let mut served: Vec<&Record> = step.iter().filter(|record| record.is_served()).collect();
+        let mut served: Vec<&Record> = step.iter().filter(|record| self.is_judged(record)).collect();
         self.candidates = loop {
-            match self.linearize(&served, revision_max) {
-                Err(Failure::Anomaly(id, text)) if self.is_tolerant => {
-                    let Some(at) = served.iter().position(|record| record.id == id && is_skippable(record)) else {
-                        return Err(Failure::Anomaly(id, text));
-                    };
-                    self.differences.entry(served.remove(at).request.method()).or_insert((id, text));
-                }
-                result => break result?,
+            let (record, expected) = match self.linearize(&served, revision_max)? {
+                Linearized::Candidates(candidates) => break candidates,
+                Linearized::Mismatch(at, expected) => (served.remove(at), expected),
+            };
+            let explain = || self.trail.mismatch(record, &expected, step, self.model());
+            if !self.is_skippable(record) {
+                return Err(Failure::Anomaly(record.id, explain()));
+            }
+            if !self.differences.contains_key(record.request.method()) {
+                let text = explain();
+                self.announce(&text);
+                self.differences.insert(record.request.method(), (record.id, text));
             }
         };
         for record in served {
-            self.compare_with_earlier(record).map_err(|text| anomaly(record, &text))?;
+            self.compare_with_earlier(record)
+                .map_err(|text| Failure::Anomaly(record.id, self.trail.contradiction(record, &text)))?;
             self.forget_lost_writes(record);
             self.checked += 1;
         }
+        self.trail.extend(step, &self.candidates[0].model);
         Ok(())
     }
 
     /// Searches breadth-first for all orders of `step` and of indeterminate writes.
-    fn linearize(&self, step: &[&Record], revision_max: i64) -> Result<Vec<Candidate>, Failure> {
+    fn linearize(&self, step: &[&Record], revision_max: i64) -> Result<Linearized, Failure> {
         let mut found = Vec::new();
         for candidate in &self.candidates {
             insert(&mut found, Candidate { remaining: (0..step.len()).collect(), ..candidate.clone() });
@@ -172,7 +250,7 @@ impl Checker {
             for &at in candidate.remaining.iter().filter(|&&at| step[at].revision() <= lowest) {
                 let mut next = candidate.clone();
                 next.remaining.retain(|other| *other != at);
-                if predict(&mut next.model, step[at]) == step[at].outcome {
+                if self.predict(&mut next.model, step[at]) == step[at].outcome {
                     insert(&mut found, next);
                 }
             }
@@ -187,11 +265,11 @@ impl Checker {
             }
         }
         found.sort_by_key(|candidate| (candidate.remaining.len(), std::cmp::Reverse(candidate.unapplied.len())));
-        if let Some(record) = found[0].remaining.iter().map(|&at| step[at]).min_by_key(|record| record.revision()) {
-            return Err(anomaly(record, &difference(&record.outcome, &predict(&mut found[0].model, record))));
+        if let Some(at) = found[0].remaining.iter().copied().min_by_key(|&at| step[at].revision()) {
+            return Ok(Linearized::Mismatch(at, Box::new(self.predict(&mut found[0].model, step[at]))));
         }
         found.retain(|candidate| candidate.remaining.is_empty());
-        Ok(found)
+        Ok(Linearized::Candidates(found))
     }
 
     fn compare_with_earlier(&mut self, record: &Record) -> Result<(), String> {
@@ -199,7 +277,14 @@ impl Checker {
             Outcome::Ok(Response::MemberList(list)) => self.members.observe(&list.members),
             Outcome::Ok(Response::HashKv(new)) if record.request == Request::HashKv(Default::default()) => {
                 let old = *self.hashes.entry((new.compact_revision, new.hash_revision)).or_insert(new.hash);
-                if old == new.hash { Ok(()) } else { Err(format!("got {new:?}, but the hash was {old} before")) }
+                if old == new.hash {
+                    Ok(())
+                } else {
+                    Err(format!(
+                        "hash: got {}, expected {old} as in an earlier response for revision {}",
+                        new.hash, new.hash_revision
+                    ))
+                }
             }
             _ => Ok(()),
         }
@@ -218,13 +303,6 @@ impl Checker {
     }
 }
 
-/// Returns true if the model stays usable without this record. A wrong `AuthStatus`, which opens
-/// every session, means that the revisions have diverged.
-fn is_skippable(record: &Record) -> bool {
-    let has_effect = record.request.may_write() && matches!(record.outcome, Outcome::Ok(_));
-    !has_effect && !matches!(record.request, Request::AuthStatus(_))
-}
-
 fn insert(found: &mut Vec<Candidate>, candidate: Candidate) {
     if !found.iter().any(|known| known.subsumes(&candidate)) {
         found.push(candidate);
@@ -237,22 +315,4 @@ fn predict(model: &mut Model, record: &Record) -> Outcome {
     }
     let seen = if let Outcome::Ok(response) = &record.outcome { Some(response) } else { None };
     model.apply(&record.user, &record.request, seen).map_or_else(|error| Outcome::Rejected(error.into()), Outcome::Ok)
-}
-
-fn anomaly(record: &Record, text: &str) -> Failure {
-    let Record { id, node, user, request, .. } = record;
-    let (method, request) = (request.method(), format!("{request:?}"));
-    Failure::Anomaly(*id, format!("{method} on node {node}: {text}; user {user:?} sent {request:.REQUEST_CHARS_MAX$}"))
-}
-
-/// Shows both outcomes around their first difference.
-fn difference(seen: &Outcome, expected: &Outcome) -> String {
-    let [seen, expected] = [seen, expected].map(|outcome| {
-        format!("{outcome:?}").replace("cluster_id: 0, member_id: 0, ", "").replace(", raft_term: 0", "")
-    });
-    let common = seen.chars().zip(expected.chars()).take_while(|(a, b)| a == b).count();
-    let excerpt = |text: &str| {
-        text.chars().take(common + CONTEXT_CHARS).skip(common.saturating_sub(CONTEXT_CHARS)).collect::<String>()
-    };
-    format!("got `{}`, expected `{}`", excerpt(&seen), excerpt(&expected))
 }

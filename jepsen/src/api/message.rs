@@ -3,6 +3,8 @@
 use prost::{DecodeError, Message};
 use serde::{Deserialize, Serialize};
 
+use crate::decoded::Value;
+
 /// The messages of all services.
 mod pb {
     pub use crate::proto::etcdserverpb::*;
@@ -33,6 +35,10 @@ macro_rules! rpcs {
                 match self { $(Self::$name(_) => $method,)* }
             }
 
+            pub(super) fn decoded(&self) -> Value {
+                match self { $(Self::$name(request) => Value::of_message(stringify!($request), request),)* }
+            }
+
             fn encode_inner(&self) -> Vec<u8> {
                 match self { $(Self::$name(request) => request.encode_to_vec(),)* }
             }
@@ -48,6 +54,10 @@ macro_rules! rpcs {
         }
 
         impl Response {
+            pub(super) fn decoded(&self) -> Value {
+                match self { $(Self::$name(response) => Value::of_message(stringify!($response), response),)* }
+            }
+
             /// Returns the header's revision.
             pub fn revision(&self) -> i64 {
                 match self { $(Self::$name(response) => response.header.unwrap_or_default().revision,)* }

@@ -9,8 +9,10 @@ mod auth_requests;
 mod boundaries;
 mod bulk;
 mod checker;
+mod display;
 mod driver;
 pub mod errors;
+mod explain;
 mod generator;
 mod inbox;
 mod members;
@@ -18,6 +20,7 @@ mod message;
 mod model;
 #[path = "../../../tests/differential/requests.rs"]
 mod requests;
+mod support;
 #[cfg(test)]
 mod tests;
 mod transport;
@@ -27,6 +30,7 @@ pub use self::checker::{Checker, Failure, HORIZON};
 pub use self::driver::{Driver, Scenario};
 pub use self::generator::{ALARM_MEMBERS, ROOT_PASSWORD};
 pub use self::message::{Outcome, Record, Request, Response};
+pub use self::support::{BUILT_IN_KEYS, NO_VERSIONS, is_new_store, is_unsupported};
 pub use self::transport::{Call, Transport, over_channels};
 // The files shared with the differential test import these from their parent.
 use crate::{operator::random, proto};

@@ -15,6 +15,7 @@ use tonic::{Code, ConnectError, Status};
 
 use super::inbox::Inbox;
 use super::message::{Outcome, Request, Response};
+use super::support::{NO_IDS, is_unsupported};
 use super::{errors, values};
 use crate::proto::etcdserverpb as pb;
 
@@ -40,11 +41,18 @@ pub fn over_channels(channels: Vec<Channel>) -> Transport {
     Box::new(move |node, call| drop(tokio::spawn(call.run(channels[node as usize].clone()))))
 }
 
+/// Adapts a transport to a server that sets no cluster and member IDs in its headers.
+pub(super) fn supply_ids(transport: &mut Transport) {
+    let inner = std::mem::replace(transport, Box::new(|_, _| {}));
+    *transport = Box::new(move |node, call| inner(node, Call { supplies_ids: true, ..call }));
+}
+
 /// An RPC that has not been sent yet.
 pub struct Call {
     /// The method, such as `KV/Put`.
     pub method: &'static str,
     token: Option<String>,
+    supplies_ids: bool,
     requests: mpsc::Receiver<Bytes>,
     responses: mpsc::Sender<Result<Option<Bytes>, Status>>,
 }
@@ -57,7 +65,7 @@ impl Call {
         S::ResponseBody: Body<Data = Bytes> + Send + 'static,
         <S::ResponseBody as Body>::Error: Into<StdError>,
     {
-        let Self { method, token, requests, responses } = self;
+        let Self { method, token, supplies_ids, requests, responses } = self;
         let relay = async {
             let mut request = tonic::Request::new(ReceiverStream::new(requests));
             if let Some(token) = token {
@@ -75,6 +83,7 @@ impl Call {
             let path = format!("/{package}.{method}").parse().expect("method names are valid paths");
             let mut stream = grpc.streaming(request, path, Raw).await?.into_inner();
             while let Some(message) = stream.message().await? {
+                let message = if supplies_ids && method != "KV/RangeStream" { with_ids(&message) } else { message };
                 responses.send(Ok(Some(message))).await.map_err(|_| broken())?;
             }
             Ok::<_, Status>(None)
@@ -99,7 +108,7 @@ impl Stream {
     pub fn open(transport: &Transport, node: u32, token: Option<String>, request: &Request) -> Self {
         let ((sender, requests), (responses, receiver)) = (mpsc::channel(QUEUED_MAX), mpsc::channel(QUEUED_MAX));
         sender.try_send(values::pad_request(request.clone()).encode().into()).expect("a new queue has room");
-        transport(node, Call { method: request.method(), token, requests, responses });
+        transport(node, Call { method: request.method(), token, supplies_ids: false, requests, responses });
         Self {
             requests: matches!(request, Request::WatchCreate(_)).then_some(sender),
             responses: receiver,
@@ -113,9 +122,7 @@ impl Stream {
             Ok(Ok(Response::WatchCreate(response) | Response::WatchAdd(response))) if response.canceled => {
                 rejection(response.cancel_reason.replace("rpc error: code = ", "").replace(" desc = ", ": "))
             }
-            Ok(Ok(response)) if lacks_ids(&response) => {
-                Outcome::Rejected("the header lacks a cluster or member ID".into())
-            }
+            Ok(Ok(response)) if lacks_ids(&response) => Outcome::Rejected(NO_IDS.into()),
             Ok(Ok(response)) => Outcome::Ok(normalize(response)),
             Ok(Err(status)) => classify(&status),
             Err(_) => Outcome::Indeterminate(format!("deadline: timed out after {timeout:?}")),
@@ -219,6 +226,12 @@ fn malformed(error: prost::DecodeError) -> Status {
     Status::data_loss(error.to_string())
 }
 
+/// Appends a second header, which protobuf merges into the first.
+fn with_ids(message: &[u8]) -> Bytes {
+    let header = Some(pb::ResponseHeader { cluster_id: 1, member_id: 1, ..Default::default() });
+    [message, &pb::CompactionResponse { header }.encode_to_vec()].concat().into()
+}
+
 fn lacks_ids(response: &Response) -> bool {
     let header = match response {
         Response::Range(range) => range.header,
@@ -249,7 +262,7 @@ fn classify(status: &Status) -> Outcome {
     let is_vague = matches!(status.code(), Aborted | Cancelled | DeadlineExceeded | Internal | Unavailable | Unknown);
     if std::iter::successors(status.source(), |&error| error.source()).any(|error| error.is::<ConnectError>()) {
         Outcome::Unserved(text)
-    } else if status.source().is_some() || is_vague && !errors::ALL.contains(&text.as_str()) {
+    } else if status.source().is_some() || is_vague && !errors::ALL.contains(&text.as_str()) && !is_unsupported(&text) {
         Outcome::Indeterminate(text)
     } else {
         rejection(text)

@@ -69,25 +69,30 @@ fn pad_txn(txn: &mut pb::TxnRequest) {
 
 /// Replaces each intact large value with its placeholder, and each other one with a description.
 pub fn strip_response(response: &mut Response) {
+    visit_kvs(response, &mut strip);
+}
+
+/// Calls `visit` for each key-value pair in a response.
+pub fn visit_kvs(response: &mut Response, visit: &mut dyn FnMut(&mut KeyValue)) {
     match response {
-        Response::Range(range) | Response::RangeStream(range) => range.kvs.iter_mut().for_each(strip),
-        Response::Put(put) => put.prev_kv.iter_mut().for_each(strip),
-        Response::DeleteRange(delete) => delete.prev_kvs.iter_mut().for_each(strip),
-        Response::Txn(txn) => strip_txn(txn),
+        Response::Range(range) | Response::RangeStream(range) => range.kvs.iter_mut().for_each(visit),
+        Response::Put(put) => put.prev_kv.iter_mut().for_each(visit),
+        Response::DeleteRange(delete) => delete.prev_kvs.iter_mut().for_each(visit),
+        Response::Txn(txn) => visit_txn(txn, visit),
         Response::WatchEvents(watch) => {
-            watch.events.iter_mut().flat_map(|event| event.kv.iter_mut().chain(&mut event.prev_kv)).for_each(strip);
+            watch.events.iter_mut().flat_map(|event| event.kv.iter_mut().chain(&mut event.prev_kv)).for_each(visit);
         }
         _ => {}
     }
 }
 
-fn strip_txn(txn: &mut pb::TxnResponse) {
+fn visit_txn(txn: &mut pb::TxnResponse, visit: &mut dyn FnMut(&mut KeyValue)) {
     for response in txn.responses.iter_mut().filter_map(|op| op.response.as_mut()) {
         match response {
-            OpResponse::ResponseRange(range) => range.kvs.iter_mut().for_each(strip),
-            OpResponse::ResponsePut(put) => put.prev_kv.iter_mut().for_each(strip),
-            OpResponse::ResponseDeleteRange(delete) => delete.prev_kvs.iter_mut().for_each(strip),
-            OpResponse::ResponseTxn(nested) => strip_txn(nested),
+            OpResponse::ResponseRange(range) => range.kvs.iter_mut().for_each(&mut *visit),
+            OpResponse::ResponsePut(put) => put.prev_kv.iter_mut().for_each(&mut *visit),
+            OpResponse::ResponseDeleteRange(delete) => delete.prev_kvs.iter_mut().for_each(&mut *visit),
+            OpResponse::ResponseTxn(nested) => visit_txn(nested, visit),
         }
     }
 }

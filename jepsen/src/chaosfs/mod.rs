@@ -13,6 +13,7 @@ pub mod disk;
 pub mod faults;
 mod fuse;
 mod held;
+mod model;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -28,6 +29,7 @@ use disk::{Disk, Kind, ROOT};
 pub use faults::Faults;
 use fuse::Fuse;
 use held::{Held, SyncWriters};
+pub use model::{TornPages, describe_model};
 use parking_lot::Mutex;
 
 use crate::rng::Rng;

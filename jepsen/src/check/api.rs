@@ -1,6 +1,6 @@
 //! The `api` checker: replays the `api` workload's history against the model of etcd's API.
 
-use super::finding::Finding;
+use super::finding::{Anomaly, Finding};
 use crate::api::{Checker, Failure, HORIZON, Record};
 
 /// Checks the stored steps of a cluster run.
@@ -16,14 +16,25 @@ pub fn finding(checker: &Checker) -> Finding {
     let mut differences: Vec<_> = checker.differences.values().collect();
     differences.sort();
     for (id, text) in differences {
-        finding.add_anomaly("wrong-response", text, [*id]);
+        finding.add(anomaly("wrong-response", *id, text));
     }
     match &checker.failure {
-        Some(Failure::Anomaly(id, text)) => finding.add_anomaly("model-mismatch", text, [*id]),
+        Some(Failure::Anomaly(id, text)) => finding.add(anomaly("model-mismatch", *id, text)),
         Some(Failure::Undecided(why)) => finding.undecided(why),
         None => {}
     }
     finding
+}
+
+fn anomaly(name: &str, id: u64, text: &str) -> Anomaly {
+    let (summary, details) = text.split_at(text.find('\n').unwrap_or(text.len()));
+    Anomaly {
+        name: name.into(),
+        text: summary.into(),
+        details: details.into(),
+        operations: vec![id],
+        ..Anomaly::default()
+    }
 }
 
 #[cfg(test)]
@@ -33,14 +44,14 @@ mod tests {
     use crate::proto::etcdserverpb as pb;
 
     #[test]
-    fn missing_rpc_is_reported_once_and_hides_no_wrong_write() {
+    fn wrong_rejection_is_reported_once_and_hides_no_wrong_write() {
         let step = |id, request, outcome| {
             vec![Record { id, node: 0, start: id, end: id, user: String::new(), request, outcome }]
         };
-        let missing =
-            |id| step(id, Request::LeaseLeases(Default::default()), Outcome::Rejected("Unimplemented".into()));
+        let wrong =
+            |id| step(id, Request::LeaseLeases(Default::default()), Outcome::Rejected("NotFound: no leases".into()));
         let put = Request::Put(pb::PutRequest { key: "a".into(), ..Default::default() });
-        let finding = check(&[missing(1), missing(2), step(3, put, Outcome::Ok(Response::Put(Default::default())))]);
+        let finding = check(&[wrong(1), wrong(2), step(3, put, Outcome::Ok(Response::Put(Default::default())))]);
         let found: Vec<_> = finding.anomalies.iter().map(|one| (one.name.as_str(), one.operations[0])).collect();
         assert_eq!(found, [("wrong-response", 1), ("model-mismatch", 3)]);
     }

@@ -44,6 +44,9 @@ pub struct Anomaly {
     pub name: String,
     /// A description of the expected and observed behaviour.
     pub text: String,
+    /// The requests, writes and faults that led to it. Each line starts with a line break.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub details: String,
     /// The operations involved.
     pub operations: Vec<u64>,
     /// The watch streams involved.
@@ -113,7 +116,8 @@ impl Finding {
         other.undecided.into_iter().for_each(|why| self.undecided(why));
     }
 
-    fn type_count(&self) -> usize {
+    /// Returns the number of anomaly types. The first anomalies are one of each.
+    pub fn type_count(&self) -> usize {
         self.anomalies.iter().map(|anomaly| &anomaly.name).collect::<BTreeSet<_>>().len()
     }
 
@@ -159,6 +163,7 @@ impl Finding {
             "migration" => "continuity across a cutover",
             "calm" => "leader stability",
             "liveness" => "availability after faults",
+            "support" => "all of etcd's API",
             "served" => "performance isolation",
             _ => return None,
         })
@@ -170,14 +175,19 @@ impl Finding {
     }
 }
 
+/// Prints the details of the first anomaly, or of all of them in the alternate format.
 impl std::fmt::Display for Finding {
     fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let model = self.model().unwrap_or_default();
         write!(to, "{:<12} {model:<31} {}, {} checked", self.checker, self.label(), self.checked)?;
-        for anomaly in self.anomalies.iter().take(self.type_count().max(PRINTED)) {
+        let count = if to.alternate() { ANOMALIES_MAX } else { self.type_count().max(PRINTED) };
+        for (index, anomaly) in self.anomalies.iter().enumerate().take(count) {
             match anomaly.streams.first().filter(|_| anomaly.operations.is_empty()) {
                 Some(stream) => write!(to, "\n    {} [stream {stream}]: {}", anomaly.name, anomaly.text)?,
                 None => write!(to, "\n    {} {:?}: {}", anomaly.name, anomaly.operations, anomaly.text)?,
+            }
+            if index == 0 || to.alternate() {
+                to.write_str(&anomaly.details.replace('\n', "\n    "))?;
             }
         }
         for why in self.undecided.iter().take(3) {

@@ -2,9 +2,10 @@
 
 use super::finding::{Finding, Judgement};
 use super::{
-    api, append, calm, counterexample, lease, liveness, lock, members, migration, permissions, reflector, revisions,
-    search, served, set, totals, watch, wr,
+    api, append, calm, context, counterexample, lease, liveness, lock, members, migration, permissions, reflector,
+    revisions, search, served, set, support, totals, watch, wr,
 };
+use crate::decoded::Value;
 use crate::history::files::History;
 use crate::history::op::{Op, Request};
 use crate::history::stream::Log;
@@ -66,18 +67,39 @@ pub fn judge(history: &History) -> Vec<Finding> {
     for finding in findings[common..].iter_mut().filter(|finding| finding.checked == 0) {
         finding.undecided("the history contains nothing for this checker");
     }
+    findings.extend(support::check(history));
     accept_unknown_search(&mut findings);
     findings
 }
 
-/// Minimizes the history for each checker's first anomaly. This can take seconds per checker.
+/// Adds the details of the anomalies, and minimizes the history for each checker's first one. This
+/// can take seconds per checker.
 pub fn explain(findings: &mut [Finding], history: &History) {
+    findings.iter_mut().for_each(|finding| add_details(finding, history));
     // A migration is checked in parts, so the whole history would reproduce other anomalies.
     if history.plan.workload == migration::WORKLOAD {
         return;
     }
     let (log, _) = history.log();
     findings.iter_mut().filter(|one| one.judgement == Judgement::Invalid).for_each(|one| shrink(one, history, &log));
+}
+
+/// Describes what led to the first anomaly of each type.
+fn add_details(finding: &mut Finding, history: &History) {
+    let types = finding.type_count();
+    for anomaly in &mut finding.anomalies[..types] {
+        // The `api` checker has listed the writes itself.
+        if anomaly.details.is_empty() {
+            anomaly.details = context::operations(&anomaly.text, &anomaly.operations, &history.ops);
+        }
+        for stream in history.streams.iter().filter(|stream| anomaly.streams.contains(&stream.id)) {
+            anomaly.details += &format!("\n  the watch, on member {}: {}", stream.node, Value::of(&stream.watch));
+        }
+        let named = history.ops.iter().filter(|op| anomaly.operations.contains(&op.id));
+        if let Some(time) = named.map(|op| op.end).max() {
+            anomaly.details += &context::faults(&history.faults, time);
+        }
+    }
 }
 
 /// Minimizes one finding. `search` does this itself, and the other omitted checkers either need no

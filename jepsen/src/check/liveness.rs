@@ -10,7 +10,7 @@ use super::finding::Finding;
 use crate::history::files::{Fault, Plan};
 use crate::history::op::{Member, Op, Request};
 use crate::nemesis::schedule::Kind;
-use crate::nemesis::{FAILURE_PREFIX, HARNESS, PROBE_KEY, SILENT, SUSPECT_PREFIX};
+use crate::nemesis::{FAILURE_PREFIX, HARNESS, PROBE_KEY, SILENT, SUSPECT_PREFIX, UNSUPPORTED_PREFIX};
 
 const SECOND: u64 = 1_000_000_000;
 /// Time allowed after healing for the first successful request.
@@ -39,7 +39,7 @@ pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
     if let Some(failed) = faults.iter().find(is_harness) {
         // After a harness error the server may not be to blame. For example, a member may never
         // have been restarted.
-        finding.undecided(format!("{}: {}", failed.name, failed.evidence));
+        finding.undecided(format!("{} could not finish: {}", &failed.name[HARNESS.len()..], failed.evidence));
         return finding;
     }
     let answered: Vec<&Op> = ops.iter().filter(|op| op.start >= plan.healed && is_quorum_success(op)).collect();
@@ -73,8 +73,8 @@ pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
     check_hashes(&mut finding, ops, plan);
     for kind in &plan.nemeses {
         let effect: u64 = faults.iter().filter(|fault| fault.name == *kind).map(|fault| fault.effect).sum();
-        if effect == 0 {
-            finding.undecided(format!("no `{kind}` fault took effect"));
+        if effect == 0 && !faults.iter().any(|fault| fault.name.strip_prefix(UNSUPPORTED_PREFIX) == Some(kind)) {
+            finding.undecided(format!("no `{kind}` fault took effect; the run may need more time"));
         }
     }
     // The nemesis immediately retries an ineffective fault, and an effective retry is enough.
@@ -177,7 +177,7 @@ fn check_hashes(finding: &mut Finding, ops: &[Op], plan: &Plan) {
         *known = if op.start > known.start { op } else { *known };
     }
     let round: Vec<Op> = last.values().map(|op| (*op).clone()).collect();
-    if !equal_hashes(&round, plan.nodes as usize) {
+    if !equal_hashes(&round, plan.nodes as usize) && !lacks_hashes(&round) {
         let shown = round.iter().map(|op| match member(op) {
             Some(one) => {
                 format!(
@@ -185,7 +185,7 @@ fn check_hashes(finding: &mut Finding, ops: &[Op], plan: &Plan) {
                     op.node, one.hash, one.hash_revision, one.compact_revision
                 )
             }
-            None => format!("node {}: {:?}", op.node, op.outcome),
+            None => format!("node {}: {}", op.node, crate::decoded::Value::of(&op.outcome)),
         });
         let answers = round.iter().filter_map(member).count();
         let (name, what) = match answers == 0 || equal_hashes(&round, answers) {
@@ -195,6 +195,11 @@ fn check_hashes(finding: &mut Finding, ops: &[Op], plan: &Plan) {
         let text = format!("{what} at the end of the run: {}", shown.collect::<Vec<_>>().join("; "));
         finding.add_anomaly(name, text, round.iter().map(|op| op.id));
     }
+}
+
+/// Returns true if no member implements `HashKV`.
+pub fn lacks_hashes(round: &[Op]) -> bool {
+    !round.is_empty() && round.iter().all(|op| super::support::lack(op).is_some())
 }
 
 fn member(op: &Op) -> Option<&Member> {

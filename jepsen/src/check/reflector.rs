@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::finding::Finding;
+use crate::decoded::first_difference;
 use crate::history::op::Kv;
 use crate::history::stream::{Log, Stream};
 use crate::model::Store;
@@ -71,7 +72,11 @@ fn compare(stream: &Stream, cache: &BTreeMap<&str, &Kv>, at: i64, store: &Store,
     let missing = state.iter().find(|kv| cache.get(kv.key.as_str()) != Some(kv));
     let extra = cache.keys().find(|key| store.get(key, at).is_none());
     let text = match (missing, extra) {
-        (Some(kv), _) => format!("at revision {at} the cache has {:?}, expected {kv:?}", cache.get(kv.key.as_str())),
+        (Some(kv), _) => format!(
+            "the cache's {} at revision {at}: {}",
+            kv.key,
+            first_difference("kv", &cache.get(kv.key.as_str()), kv)
+        ),
         (None, Some(key)) => format!("at revision {at} the cache has {key}, which is not in the store"),
         (None, None) => return true,
     };

@@ -18,8 +18,9 @@ use super::finding::Finding;
 use super::order::{self, Placed};
 use super::watch::max_possible_compaction;
 use crate::client::NO_SPACE;
+use crate::decoded::first_difference;
 use crate::history::op::{Failure, Kv, Op, Outcome, Reply, Request};
-use crate::history::stream::{Entry, Event, Log, show};
+use crate::history::stream::{Entry, Event, Log, show, without_previous};
 use crate::model::Store;
 
 /// Text common to etcd's errors for compacted and future revisions.
@@ -28,8 +29,9 @@ const REVISION_ERROR: &str = "required revision";
 /// Checks all KV requests in a history against the revision log.
 pub fn check(ops: &[Op], log: &Log) -> Finding {
     let mut run = Run { finding: Finding::new("revisions"), store: Store::new(log.base), log, placed: Vec::new() };
+    let has_versions = super::support::has_versions(log.entries.values());
     for entry in log.entries.values() {
-        run.check_fields(entry);
+        run.check_fields(entry, has_versions);
         run.store.commit(entry.rev, &entry.events);
     }
     let mut owners: HashMap<i64, u64> = HashMap::new();
@@ -44,6 +46,20 @@ pub fn check(ops: &[Op], log: &Log) -> Finding {
     run.check_compacted(ops);
     run.match_unknown(ops, &owners);
     run.check_order(ops);
+    run.finding
+}
+
+/// Runs the checks that hold for any subset of the acknowledged KV requests up to the log's head.
+/// `store` must match the log, and is left unchanged.
+pub(super) fn check_responses(ops: &[Op], log: &Log, store: &mut Store) -> Finding {
+    let borrowed = std::mem::replace(store, Store::new(log.base));
+    let mut run = Run { finding: Finding::new("revisions"), store: borrowed, log, placed: Vec::new() };
+    let mut owners = HashMap::new();
+    for (op, reply) in ops.iter().filter_map(|op| Some((op, op.reply()?))) {
+        run.check_response(op, reply, &mut owners);
+    }
+    run.check_order(ops);
+    *store = run.store;
     run.finding
 }
 
@@ -71,7 +87,7 @@ pub fn resolve_rejections(ops: &mut [Op], entries: &[Entry]) {
     }
 }
 
-fn is_kv(request: &Request) -> bool {
+pub(super) fn is_kv(request: &Request) -> bool {
     matches!(request, Request::Range(_) | Request::Put(_) | Request::Delete(_) | Request::Txn(_))
 }
 
@@ -85,7 +101,7 @@ struct Run<'a> {
 impl Run<'_> {
     /// Checks that create revision and version follow from the previous state, and that deleted
     /// keys existed.
-    fn check_fields(&mut self, entry: &Entry) {
+    fn check_fields(&mut self, entry: &Entry, has_versions: bool) {
         for (index, event) in entry.events.iter().enumerate() {
             let kv = &event.kv;
             let earlier = entry.events[..index].iter().rev().find(|earlier| earlier.kv.key == kv.key);
@@ -94,17 +110,26 @@ impl Run<'_> {
                 Some(earlier) => Some(&earlier.kv),
                 None => self.store.get(&kv.key, entry.rev - 1),
             };
-            let right = match (event.deleted, before) {
-                (true, before) => before.is_some(),
-                (false, None) => kv.create_revision == entry.rev && kv.version == 1,
-                (false, Some(old)) => kv.create_revision == old.create_revision && kv.version == old.version + 1,
+            let expected = match event.deleted {
+                true => Kv { key: kv.key.clone(), mod_revision: entry.rev, ..Kv::default() },
+                false => Kv {
+                    create_revision: before.map_or(entry.rev, |old| old.create_revision),
+                    mod_revision: entry.rev,
+                    version: if has_versions { before.map_or(1, |old| old.version + 1) } else { 0 },
+                    ..kv.clone()
+                },
             };
-            if !right || kv.mod_revision != entry.rev {
-                let text = format!(
-                    "revision {}: {kv:?} (deleted: {}) is inconsistent with the previous version {before:?}",
-                    entry.rev, event.deleted
-                );
+            if event.deleted && before.is_none() {
+                let text = format!("revision {} deleted {}, which did not exist", entry.rev, kv.key);
                 self.finding.add_anomaly("wrong-fields", text, []);
+            } else if *kv != expected {
+                let name = if event.deleted { "wrong-delete-event" } else { "wrong-fields" };
+                let difference = first_difference("kv", kv, &expected);
+                self.finding.add_anomaly(
+                    name,
+                    format!("the event for {} at revision {}: {difference}", kv.key, entry.rev),
+                    [],
+                );
             }
         }
     }
@@ -134,12 +159,8 @@ impl Run<'_> {
         self.placed.push(placed(op, rev, changes));
         if !same(&effect.reply, reply, &op.request) {
             let name = if changes { "wrong-answer" } else { "wrong-read" };
-            let text = format!(
-                "{} at revision {rev} returned {}, expected {}",
-                op.request.name(),
-                brief(reply),
-                brief(&effect.reply)
-            );
+            let difference = first_difference("response", &without_headers(reply), &without_headers(&effect.reply));
+            let text = format!("{} at revision {rev}: {difference}", op.request.name());
             self.finding.add_anomaly(name, text, [op.id]);
         }
         if !changes {
@@ -154,12 +175,14 @@ impl Run<'_> {
         }
         let events = self.log.entries.get(&rev).map_or(&[][..], |entry| &entry.events);
         if !same_changes(&effect.events, events) {
-            let expected = show(&effect.events);
             let name = match common(&effect.events, events) {
                 0 => "lost-write",
                 _ => "half-transaction",
             };
-            let text = format!("revision {rev}: expected {expected}, found {}", show(events));
+            let text = format!(
+                "revision {rev}: {}",
+                first_difference("events", &without_previous(events), &without_previous(&effect.events))
+            );
             self.finding.add_anomaly(name, text, [op.id]);
         }
     }
@@ -431,9 +454,13 @@ fn same(expected: &Reply, actual: &Reply, request: &Request) -> bool {
         && expected.replies.iter().zip(&actual.replies).zip(branch).all(|((a, b), request)| same(a, b, request))
 }
 
-/// Compares events, ignoring `prev_kv`, which the watch checker covers.
+/// Compares events, except for what [`Run::check_fields`] and the watch checker cover.
 fn same_changes(a: &[Event], b: &[Event]) -> bool {
-    a.len() == b.len() && a.iter().zip(b).all(|(a, b)| a.deleted == b.deleted && a.kv == b.kv)
+    let same_put = |a: &Kv, b: &Kv| a.value == b.value && a.lease == b.lease;
+    let same = |(a, b): (&Event, &Event)| {
+        a.deleted == b.deleted && a.kv.key == b.kv.key && (a.deleted || same_put(&a.kv, &b.kv))
+    };
+    a.len() == b.len() && a.iter().zip(b).all(same)
 }
 
 fn common(a: &[Event], b: &[Event]) -> usize {
@@ -442,10 +469,6 @@ fn common(a: &[Event], b: &[Event]) -> usize {
         .count()
 }
 
-fn brief(reply: &Reply) -> String {
-    let text = format!("{reply:?}");
-    match text.char_indices().nth(300) {
-        Some((at, _)) => format!("{} …", &text[..at]),
-        None => text,
-    }
+fn without_headers(reply: &Reply) -> Reply {
+    Reply { rev: 0, replies: reply.replies.iter().map(without_headers).collect(), ..reply.clone() }
 }

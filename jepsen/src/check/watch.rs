@@ -10,9 +10,10 @@ use std::collections::HashMap;
 use std::rc::Rc;
 
 use super::finding::Finding;
+use crate::decoded::{Value, first_difference};
 use crate::history::files::Plan;
 use crate::history::op::{Op, Request};
-use crate::history::stream::{Ended, Entry, Event, Log, Message, Stream, show};
+use crate::history::stream::{Ended, Entry, Event, Log, Message, Stream, show, without_previous};
 use crate::model::Store;
 
 const SECOND: u64 = 1_000_000_000;
@@ -114,7 +115,7 @@ impl Run<'_> {
             return self.ends();
         };
         if !first.created {
-            self.add_anomaly("not-created", format!("expected a create response first, got {first:?}"));
+            self.add_anomaly("not-created", format!("expected a create response first, got {}", Value::of(first)));
         }
         self.start = match self.stream.watch.start_revision {
             0 => first.rev + 1,
@@ -205,11 +206,8 @@ impl Run<'_> {
         let same = |(a, b): (&&Event, &&Event)| a.kv == b.kv && a.deleted == b.deleted;
         if wanted.len() != events.len() || !wanted.iter().zip(events).all(same) {
             let name = if wanted.len() > events.len() { "torn-revision" } else { "wrong-event" };
-            let text = format!(
-                "the events of revision {revision} differ from the log (expected {}, received {})",
-                wanted.len(),
-                events.len()
-            );
+            let got = without_previous(events.iter().copied());
+            let text = format!("revision {revision}: {}", first_difference("events", &got, &without_previous(wanted)));
             return self.add_anomaly(name, text);
         }
         events.iter().for_each(|event| self.previous(revision, event, message));
@@ -224,10 +222,8 @@ impl Run<'_> {
             (None, Some(_)) => !self.stream.watch.prev_kv || max_possible_compaction(self.ops, message.t) >= revision,
         };
         if !right {
-            let text = format!(
-                "revision {revision}: prev_kv of {} is {:?}; the previous version is {before:?}",
-                event.kv.key, event.prev
-            );
+            let difference = first_difference("prev_kv", &event.prev, &before.filter(|_| self.stream.watch.prev_kv));
+            let text = format!("the event for {} at revision {revision}: {difference}", event.kv.key);
             self.add_anomaly("wrong-prev", text);
         }
     }
@@ -264,6 +260,9 @@ impl Run<'_> {
     /// Checks that a cancelled watcher's next revision really was compacted.
     fn canceled(&mut self, message: &Message) {
         self.finding.checked += 1;
+        if crate::api::is_unsupported(&message.reason) {
+            return;
+        }
         let compacted = message.compact_revision;
         if compacted == 0 {
             // The workloads never create an invalid watch or cancel one.

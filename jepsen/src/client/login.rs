@@ -56,8 +56,8 @@ impl Login {
         let request = pb::AuthenticateRequest { name: user.name.into(), password: PASSWORD.into() };
         match AuthClient::new(wire.clone()).authenticate(request).await {
             Ok(answer) => *user.token.lock() = AsciiMetadataValue::try_from(answer.into_inner().token).ok(),
-            // Authentication is not enabled yet.
-            Err(status) if status.code() == Code::FailedPrecondition => {}
+            // Authentication is not enabled yet, or the server has none.
+            Err(status) if status.code() == Code::FailedPrecondition || super::is_unsupported(&status) => {}
             Err(status) => return Err(Status::unauthenticated(format!("authentication failed: {}", status.message()))),
         }
         Ok(())

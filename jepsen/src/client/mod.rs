@@ -48,8 +48,8 @@ const UNKNOWN_LEASE: i64 = 0x7fff_0000_dead_beef;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The call failed with a gRPC status.
-    #[error("{0}")]
-    Status(#[from] Status),
+    #[error("{}", describe(.0))]
+    Status(Status),
     /// The connection could not be established.
     #[error("cannot connect: {0}")]
     Connect(#[from] tonic::transport::Error),
@@ -59,6 +59,20 @@ pub enum Error {
     /// The response violates etcd's API contract.
     #[error("unexpected response: {0}")]
     Contract(String),
+}
+
+// The status is no source, because an error chain would then print it twice.
+impl From<Status> for Error {
+    fn from(status: Status) -> Self {
+        Self::Status(status)
+    }
+}
+
+impl Error {
+    /// Returns true if the server lacks the RPC or one of its options.
+    pub fn is_unsupported(&self) -> bool {
+        matches!(self, Self::Status(status) if is_unsupported(status))
+    }
 }
 
 /// One connection to one server.
@@ -349,6 +363,13 @@ impl Client {
         Ok(lease_of(self.within(client.lease_time_to_live(request)).await?.get_ref()))
     }
 
+    /// Returns the server's error if it cannot list, inspect or revoke leases.
+    pub async fn lack_of_leases(&self) -> Option<Error> {
+        let revoked = self.within(self.send(&Action::Revoke { id: UNKNOWN_LEASE })).await;
+        let errors = [revoked.err(), self.leases().await.err(), self.lease(UNKNOWN_LEASE).await.err()];
+        errors.into_iter().flatten().find(Error::is_unsupported)
+    }
+
     /// Calls `HashKV`. Returns `None` if the revision is compacted or the RPC is unimplemented.
     pub async fn hash_at(&self, revision: i64) -> Result<Option<Hash>, Error> {
         let mut client = MaintenanceClient::new(self.channel.clone());
@@ -357,7 +378,7 @@ impl Client {
                 let answer = answer.into_inner();
                 Ok(Some(Hash { revision, compact_revision: answer.compact_revision, hash: answer.hash }))
             }
-            Err(Error::Status(status)) if matches!(status.code(), Code::OutOfRange | Code::Unimplemented) => Ok(None),
+            Err(Error::Status(status)) if status.code() == Code::OutOfRange || is_unsupported(&status) => Ok(None),
             Err(error) => Err(error),
         }
     }
@@ -380,7 +401,11 @@ fn is_definite(status: &Status) -> bool {
             | Code::Unimplemented
             | Code::Unauthenticated
     );
-    is_sent && says_no && !status.message().contains(NO_SPACE)
+    is_sent && (says_no || is_unsupported(status)) && !status.message().contains(NO_SPACE)
+}
+
+fn is_unsupported(status: &Status) -> bool {
+    crate::api::is_unsupported(&describe(status))
 }
 
 /// Extracts the granted TTL and keys. An overdue lease exists until it is revoked.

@@ -130,7 +130,7 @@ impl Cluster {
                 None => None,
             };
             if let Some(fs) = &fs {
-                fs.faults(|faults| faults.small_sectors = options.template.is_etcd());
+                fs.faults(|faults| faults.small_sectors = options.template.torn_pages() == chaosfs::TornPages::Sectors);
             }
             std::fs::create_dir(dir.path().join("data"))?;
             std::fs::File::open(dir.path())?.sync_all()?;

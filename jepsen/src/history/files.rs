@@ -111,6 +111,8 @@ pub struct Plan {
     pub version: String,
     /// The SHA-256 of the binary.
     pub sha256: String,
+    /// The assumptions of the power cuts, in words. Empty on a real disk.
+    pub disk_model: String,
     /// The seconds of the run in which the test machine was overloaded: the harness's own timers
     /// fired late enough for members to miss heartbeats. Deadlines exclude these seconds.
     pub busy: Vec<u64>,

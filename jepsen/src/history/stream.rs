@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Key;
 use super::op::Kv;
+use crate::decoded::first_difference;
 
 /// A watch event.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -202,12 +203,11 @@ impl Log {
                 }
                 Some(known) if known.events == entry.events => known.t = known.t.min(entry.t),
                 Some(known) => wrong.push(format!(
-                    "revision {} is {} on node {}, but {} on node {}",
+                    "revision {} on node {} differs from node {}: {}",
                     entry.rev,
-                    show(&known.events),
+                    entry.node,
                     known.node,
-                    show(&entry.events),
-                    entry.node
+                    first_difference("events", &entry.events, &known.events)
                 )),
             }
         }
@@ -245,6 +245,11 @@ pub fn show(events: &[Event]) -> String {
         [] => "nothing".into(),
         _ => events.iter().take(4).map(one).collect::<Vec<_>>().join(", "),
     }
+}
+
+/// Returns the events without their previous key-value pairs.
+pub fn without_previous<'a>(events: impl IntoIterator<Item = &'a Event>) -> Vec<Event> {
+    events.into_iter().map(|event| Event { prev: None, ..event.clone() }).collect()
 }
 
 fn is_zero(number: &i64) -> bool {

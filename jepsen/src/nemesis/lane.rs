@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::schedule::{FaultCategory, FaultTarget, Kind, Step};
-use super::{HARNESS, Nemesis, SILENT, Windows};
+use super::{HARNESS, Nemesis, SILENT, UNSUPPORTED_PREFIX, Windows};
 use crate::cluster::Cluster;
 use crate::rng::Rng;
 
@@ -17,8 +17,8 @@ use crate::rng::Rng;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of retries of a fault that had no effect.
 const REPEATS_MAX: usize = 2;
-/// Maximum overtime for fault kinds whose last fault had no effect, or that were not reached.
-const OVERTIME_MAX: Duration = Duration::from_secs(90);
+/// The [`Lane::overtime`] of suites.
+pub const OVERTIME_MAX: Duration = Duration::from_secs(90);
 /// Maximum duration of a fault during overtime, in milliseconds.
 const LATE_HOLD_MS_MAX: u64 = 2500;
 /// Attempts per fault kind during overtime.
@@ -98,6 +98,8 @@ pub struct Lane {
     pub steps: Vec<Step>,
     /// The fault category of this lane.
     pub lane: FaultCategory,
+    /// Maximum overtime for fault kinds whose last fault had no effect, or that were not reached.
+    pub overtime: Duration,
     /// A token that keeps the [`Supervisor`](super::supervisor::Supervisor) running until this lane finishes.
     pub running_lanes: Arc<()>,
 }
@@ -127,6 +129,13 @@ impl Lane {
                 let had_effect = outcome.as_ref().is_ok_and(|outcome| outcome.effect > 0);
                 match outcome {
                     Ok(outcome) => windows.close_with(number, outcome.evidence, outcome.effect),
+                    Err(error) if error.downcast_ref().is_some_and(crate::client::Error::is_unsupported) => {
+                        windows.abandon(number);
+                        let lack = windows.open(format!("{UNSUPPORTED_PREFIX}{}", step.kind.name()), &[]);
+                        windows.close_with(lack, error.to_string(), 0);
+                        // A retry cannot succeed.
+                        return true;
+                    }
                     // The request was rejected or lost to another fault, so it cannot explain any
                     // anomaly.
                     Err(_) => windows.abandon(number),
@@ -189,7 +198,7 @@ impl Lane {
     async fn late(&self, missing: &[Kind], windows: &Windows) {
         // The sender is unused but must stay alive, because a closed channel counts as a stop.
         let (open, go_on) = watch::channel(false);
-        let until = tokio::time::Instant::now() + OVERTIME_MAX;
+        let until = tokio::time::Instant::now() + self.overtime;
         for kind in missing {
             let Some(step) = self.steps.iter().find(|step| step.kind == *kind) else { continue };
             for number in 0..LATE_TRIES_MAX {

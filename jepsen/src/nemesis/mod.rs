@@ -45,6 +45,8 @@ pub const SILENT: &str = "suspect: silent after";
 /// Name prefix of windows in which the harness failed to inject or heal a fault. Later behaviour
 /// cannot be blamed on the server.
 pub const HARNESS: &str = "harness failed: ";
+/// Name prefix of windows for a fault kind whose RPC the server lacks.
+pub const UNSUPPORTED_PREFIX: &str = "unsupported: ";
 
 /// Injects faults until it is told to stop.
 ///

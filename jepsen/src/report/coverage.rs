@@ -22,6 +22,9 @@ const AFTER_FAULT_NANOS: u64 = 5_000_000_000;
 /// The parts of the API that no served request of a history exercised.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Gaps {
+    /// The RPCs, options and fields that the server does not implement.
+    #[serde(default)]
+    pub lacks: BTreeSet<String>,
     /// RPCs, such as `KV/Put`.
     pub methods: BTreeSet<String>,
     /// Request fields that always had their default value, such as `PutRequest.lease`.
@@ -68,12 +71,13 @@ impl Gaps {
         for stream in history.streams.iter().filter(|stream| !stream.messages.is_empty()) {
             exercise("Watch/Watch", &create_of(&stream.watch).encode_to_vec(), stream.node, stream.opened);
         }
-        for record in history.api.iter().flatten().filter(|record| record.is_served()) {
+        for record in history.api.iter().flatten().filter(|record| record.is_served() && !record.is_unsupported()) {
             if let api::Outcome::Rejected(error) = &record.outcome {
                 gaps.errors.remove(error);
             }
             exercise(record.request.method(), &record.request.encode(), record.node, record.end);
         }
+        gaps.lacks = crate::check::support::lacks(history);
         Self { fields: schema.unset.into_values().flat_map(BTreeMap::into_values).collect(), ..gaps }
     }
 
@@ -88,6 +92,7 @@ impl Gaps {
             mark(&schema.messages, &schema.inputs[request.method()], &request.encode(), &mut schema.unset);
         }
         Self {
+            lacks: BTreeSet::new(),
             methods,
             fields: schema.unset.into_values().flat_map(BTreeMap::into_values).collect(),
             errors: owned(errors::ALL),
@@ -98,6 +103,7 @@ impl Gaps {
     /// Reduces `total`, the gaps of earlier histories, to those that this history has too.
     pub fn merge_into(self, total: &mut Option<Self>) {
         let total = total.get_or_insert_with(|| self.clone());
+        total.lacks.extend(self.lacks);
         total.methods = &total.methods & &self.methods;
         total.fields = &total.fields & &self.fields;
         total.errors = &total.errors & &self.errors;
@@ -113,9 +119,13 @@ impl Gaps {
         }
     }
 
-    /// Writes `coverage.json` and prints the counts.
+    /// Writes `coverage.json` and prints the lacks and the counts.
     pub fn store(&self, dir: &RunDir) -> anyhow::Result<()> {
         dir.write_json("coverage.json", self)?;
+        if !self.lacks.is_empty() {
+            println!("  not checked, because the server lacks it:");
+            self.lacks.iter().for_each(|lack| println!("    {lack}"));
+        }
         let pairs: usize = self.after_faults.values().map(BTreeSet::len).sum();
         let [methods, fields, errors] = [&self.methods, &self.fields, &self.errors].map(BTreeSet::len);
         println!(

@@ -3,6 +3,7 @@
 pub mod campaign;
 mod charts;
 pub mod coverage;
+pub mod failure;
 mod html;
 mod legend;
 pub mod overview;
@@ -87,6 +88,10 @@ pub struct Summary {
     pub totals: Totals,
     /// The violations found.
     pub violations: Vec<Violation>,
+    /// The operations and crashes that led to the first violation.
+    pub details: String,
+    /// The assumptions of the power cuts, in words. Empty for kills.
+    pub disk_model: String,
     /// Duration of the run, in seconds.
     pub took_seconds: u64,
 }

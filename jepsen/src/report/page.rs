@@ -6,11 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::Verdict;
 use super::charts::{cycle, lanes, latency, rate, timeline};
 use super::coverage::Gaps;
+use super::failure::LEGEND;
 use super::html::{STYLE, escape, head, row, seconds};
 use super::legend;
+use super::tally::Tally;
 use crate::check::finding::{Anomaly, Finding};
+use crate::decoded::Value;
 use crate::history::files::History;
-use crate::history::op::{Op, Outcome};
+use crate::history::op::{Op, Outcome, Request};
 use crate::history::stream::Stream;
 
 /// Maximum number of rows in the anomaly and fault tables.
@@ -34,6 +37,7 @@ pub fn render(history: &History, verdict: Verdict, findings: &[Finding], gaps: &
          <title>{0}</title><style>{STYLE}</style></head><body><h1 class=\"{class}\">{0}</h1>",
         escape(&title)
     ));
+    let tally = Tally::of(history, findings);
     let count = |of: fn(&Op) -> bool| history.ops.iter().filter(|op| of(op)).count();
     add(format!(
         "<p>{} operations ({} ok, {} failed, {} indeterminate) from {} clients on a {}-member cluster in {} s; {} \
@@ -45,15 +49,25 @@ pub fn render(history: &History, verdict: Verdict, findings: &[Finding], gaps: &
         plan.clients,
         plan.nodes,
         plan.seconds,
-        history.entries.iter().map(|entry| entry.rev).collect::<BTreeSet<_>>().len(),
-        history.streams.len(),
+        tally.changes,
+        tally.streams,
         history.faults.len(),
         escape(&plan.target),
         escape(&plan.command)
     ));
-    add(checked(findings));
-    if let Some(anomaly) = findings.iter().flat_map(|finding| &finding.anomalies).next() {
+    // A wrong response explains more than the crash or the outage that follows it.
+    if let Some(anomaly) =
+        findings.iter().flat_map(|finding| &finding.anomalies).min_by_key(|one| one.details.is_empty())
+    {
         add(first_anomaly(history, anomaly));
+    }
+    if !plan.disk_model.is_empty() {
+        add(format!("<h2>Disk model</h2><pre>{}</pre>", escape(&plan.disk_model)));
+    }
+    add(checked(findings));
+    if !gaps.lacks.is_empty() {
+        let items: Vec<String> = gaps.lacks.iter().map(|lack| format!("<li>{}</li>", escape(lack))).collect();
+        add(format!("<h2>Not checked, because the server lacks it</h2><ul>{}</ul>", items.concat()));
     }
     for anomaly in findings.iter().flat_map(|finding| &finding.anomalies).filter(|one| !one.cycle.is_empty()).take(3) {
         add(format!("<h2>Cycle {}</h2>{}", escape(&anomaly.name), cycle(anomaly)));
@@ -96,14 +110,19 @@ fn first_anomaly(history: &History, anomaly: &Anomaly) -> String {
     let named: BTreeSet<u64> = anomaly.operations.iter().copied().collect();
     let involved: BTreeSet<u64> = named.iter().chain(&anomaly.piece).copied().collect();
     let mut rows = String::new();
-    for op in history.ops.iter().filter(|op| involved.contains(&op.id)).take(LISTED_MAX) {
+    // An operation of the `api` workload has only its method, and the details have the rest.
+    for op in history
+        .ops
+        .iter()
+        .filter(|op| involved.contains(&op.id) && !matches!(op.request, Request::Api(_)))
+        .take(LISTED_MAX)
+    {
         let answer = match &op.outcome {
-            Outcome::Ok { out } => serde_json::to_string(out),
-            Outcome::Fail { err } | Outcome::Info { err } => serde_json::to_string(err),
+            Outcome::Ok { out } => Value::of(out).to_string(),
+            Outcome::Fail { err } | Outcome::Info { err } => Value::of(err).to_string(),
         };
-        let asked = serde_json::to_string(&op.request).unwrap_or_default();
+        let asked = Value::of(&op.request).to_string();
         let time = format!("{:.6} to {:.6} s", seconds(op.start), seconds(op.end));
-        let (asked, answer) = (short(&asked), short(&answer.unwrap_or_default()));
         let id = if named.contains(&op.id) { format!("<mark>{}</mark>", op.id) } else { op.id.to_string() };
         row(&mut rows, &[&id, &op.process.to_string(), &time, &escape(&asked), &escape(&answer)]);
     }
@@ -119,9 +138,10 @@ fn first_anomaly(history: &History, anomaly: &Anomaly) -> String {
         ),
     };
     format!(
-        "<h2>First anomaly: {}</h2><p>{}</p>{piece}<div class=\"scroll\">{}</div>{table}{}",
+        "<h2>First anomaly: {}</h2><pre><b>{}</b>{}</pre><p>{LEGEND}</p>{piece}<div class=\"scroll\">{}</div>{table}{}",
         escape(&anomaly.name),
-        escape(&short(&anomaly.text)),
+        escape(&anomaly.text),
+        escape(&anomaly.details),
         timeline(history, &involved),
         watched(history, anomaly)
     )
@@ -132,15 +152,15 @@ fn watched(history: &History, anomaly: &Anomaly) -> String {
     let mut rows = String::new();
     for stream in &anomaly.watched {
         let id = stream.id.to_string();
-        let asked = serde_json::to_string(&stream.watch).unwrap_or_default();
+        let asked = Value::of(&stream.watch).to_string();
         let list =
             stream.listing.as_ref().map(|list| format!(", after a list at revision {}", list.rev)).unwrap_or_default();
         let opened = format!("{:.6} s", seconds(stream.opened));
         let node = stream.node.to_string();
-        row(&mut rows, &[&id, &node, &opened, &format!("watch request {}{list}", escape(&short(&asked)))]);
+        row(&mut rows, &[&id, &node, &opened, &format!("watch request {}{list}", escape(&asked))]);
         for message in &stream.messages {
-            let said = serde_json::to_string(message).unwrap_or_default();
-            row(&mut rows, &[&id, &node, &format!("{:.6} s", seconds(message.t)), &escape(&short(&said))]);
+            let said = format!("{:#}", Value::of(message));
+            row(&mut rows, &[&id, &node, &format!("{:.6} s", seconds(message.t)), &escape(&said)]);
         }
     }
     if rows.is_empty() {
@@ -165,7 +185,13 @@ fn anomalies(findings: &[Finding]) -> String {
         let named = anomaly.operations.iter().map(|id| format!("op {id}"));
         let named: Vec<String> =
             named.chain(anomaly.streams.iter().map(|id| format!("stream {id}"))).take(12).collect();
-        row(&mut rows, &[checker, &escape(&anomaly.name), &escape(&short(&anomaly.text)), &named.join(", ")]);
+        let text = match anomaly.details.as_str() {
+            "" => escape(&anomaly.text),
+            details => {
+                format!("<details><summary>{}</summary><pre>{}</pre></details>", escape(&anomaly.text), escape(details))
+            }
+        };
+        row(&mut rows, &[checker, &escape(&anomaly.name), &text, &named.join(", ")]);
     }
     match rows.is_empty() {
         true => String::new(),
@@ -206,13 +232,6 @@ fn not_exercised(gaps: &Gaps) -> String {
     part
 }
 
-fn short(text: &str) -> String {
-    match text.char_indices().nth(600) {
-        Some((at, _)) => format!("{} …", &text[..at]),
-        None => text.to_owned(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -234,6 +253,7 @@ mod tests {
             "pause &lt;1&gt;",
             "Minimal counterexample",
             "<mark>",
+            "the operations involved",
             "PutRequest.lease",
         ] {
             assert!(page.contains(part), "no {part}");

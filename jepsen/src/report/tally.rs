@@ -9,7 +9,7 @@ use crate::check::finding::{Finding, Judgement};
 use crate::history::files::{DataLoss, Fault, History};
 use crate::history::op::{Op, Request};
 use crate::nemesis::schedule::{FaultCategory, Kind};
-use crate::nemesis::{FAILURE_PREFIX, HARNESS, SUSPECT_PREFIX};
+use crate::nemesis::{FAILURE_PREFIX, HARNESS, SUSPECT_PREFIX, UNSUPPORTED_PREFIX};
 
 const SECOND: u64 = 1_000_000_000;
 /// Process numbers from this value up belong to status samplers, watchers and final reads.
@@ -156,7 +156,9 @@ impl Tally {
             ..Self::default()
         };
         let is_fault = |fault: &&Fault| {
-            ![FAILURE_PREFIX, HARNESS, SUSPECT_PREFIX].iter().any(|other| fault.name.starts_with(other))
+            ![FAILURE_PREFIX, HARNESS, SUSPECT_PREFIX, UNSUPPORTED_PREFIX]
+                .iter()
+                .any(|other| fault.name.starts_with(other))
         };
         for fault in history.faults.iter().filter(is_fault) {
             let count = tally.faults.entry(fault.name.clone()).or_default();

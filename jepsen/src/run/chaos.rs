@@ -7,10 +7,10 @@ use std::time::Duration;
 use anyhow::Context;
 
 use super::load;
-use crate::chaosfs::Directories;
+use crate::chaosfs::{Directories, describe_model};
 use crate::cluster::{self, Cluster};
 use crate::nemesis::Nemesis;
-use crate::nemesis::lane::Lane;
+use crate::nemesis::lane::{Lane, OVERTIME_MAX};
 use crate::nemesis::schedule::{Kind, Schedule, schedule};
 use crate::nemesis::supervisor::Supervisor;
 use crate::report::{RunDir, Verdict};
@@ -79,6 +79,7 @@ impl Options {
         words.extend(self.template.arguments.iter().map(|argument| format!("--etcd-args={argument}")));
         words.extend(self.template.environment.iter().map(|(name, value)| format!("--env={name}={value}")));
         words.extend(self.template.storage.iter().flatten().map(|storage| storage.flag()));
+        words.extend(self.template.torn_pages.map(|model| model.flag().to_owned()));
         if self.template.link_delay_ms > 0 {
             words.push(format!("--link-delay-ms={}", self.template.link_delay_ms));
         }
@@ -93,7 +94,12 @@ impl Options {
 }
 
 /// Starts a cluster, runs the workload under faults, heals the cluster and checks the history.
-pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
+pub async fn run(options: Options) -> anyhow::Result<Verdict> {
+    run_with_overtime(options, OVERTIME_MAX).await
+}
+
+/// Like [`run`], with a limit on the extra time for faults that have not taken effect.
+pub async fn run_with_overtime(mut options: Options, overtime: Duration) -> anyhow::Result<Verdict> {
     let has_users = options.load.kind.has_users();
     let is_api = options.load.kind == crate::workload::Kind::Api;
     options.kinds.retain(|kind| {
@@ -112,6 +118,7 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
     let arguments = options.arguments(&dir);
     let Options { mut template, members, kinds, schedule: given, directories, mut load } = options;
     load.arguments = arguments;
+    load.arguments.push(format!("--overtime={}s", overtime.as_secs()));
     if is_api && template.is_kelson() {
         template.arguments.insert(0, super::api::FREQUENT_PROGRESS.into());
     }
@@ -127,11 +134,12 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
     load.target = template.binary.display().to_string();
     (load.version, load.sha256) = (template.version(), template.sha256());
     let disks = kinds.iter().any(|kind| kind.needs_chaosfs()).then_some(directories);
+    let disk_model = disks.map(|directories| describe_model(directories, template.torn_pages()));
     let (is_on_chaosfs, link_delay_ms) = (disks.is_some(), template.link_delay_ms);
     let (clocks, has_low_limits) = (kinds.contains(&Kind::Clock), kinds.iter().any(|kind| kind.is_hostile_client()));
     let (has_host_names, pipes_logs) = (kinds.contains(&Kind::SlowResolver), kinds.contains(&Kind::BlockedLog));
     let options = cluster::Options {
-        template,
+        template: template.clone(),
         members,
         disks,
         clocks,
@@ -142,7 +150,8 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
         dir: dir.clone(),
     };
     let cluster = Arc::new(Cluster::new(options)?);
-    cluster.start_all(START_MAX).await?;
+    crate::progress::set("starting the members");
+    cluster.start_all(START_MAX).await.map_err(|error| template.first_start_error(error))?;
     if link_delay_ms > 0 {
         println!("peer links are delayed by {link_delay_ms} ms in each direction; {} clients", load.clients);
     }
@@ -158,7 +167,7 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
     load.nemeses = vec![Box::new(Supervisor { cluster: cluster.clone(), running_lanes: running_lanes.clone() })];
     for (lane, steps) in schedule {
         let (cluster, running_lanes) = (cluster.clone(), running_lanes.clone());
-        let nemesis: Box<dyn Nemesis> = Box::new(Lane { cluster, steps, lane, running_lanes });
+        let nemesis: Box<dyn Nemesis> = Box::new(Lane { cluster, steps, lane, overtime, running_lanes });
         load.nemeses.push(nemesis);
     }
     drop(running_lanes);
@@ -168,7 +177,8 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
         // The exit explains the error. On a real disk, the harness cannot have caused it.
         return Err(ServerFailed::from_log(format!("member {member} exited unexpectedly ({status}): {log}"), log));
     }
-    let mut history = recorded?;
+    let mut history = recorded.inspect_err(|_| disk_model.iter().for_each(|model| println!("{model}")))?;
+    history.plan.disk_model = disk_model.unwrap_or_default();
     for (member, status, log) in ended {
         history.faults.push(broken("ended by itself", member, format!("{status}: {log}"), history.plan.healed));
     }

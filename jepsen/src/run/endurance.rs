@@ -112,7 +112,10 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
         println!("resuming the campaign (stored runs: {}) in {}", runs.len(), dir.path().display());
     }
     let (started, mut failures) = (Instant::now(), 0);
-    while started.elapsed() < options.time {
+    let mut last_run_time = Duration::ZERO;
+    // Stop at the end of the run that is nearest to the given time.
+    while started.elapsed() + last_run_time / 2 < options.time {
+        let run_started = Instant::now();
         let entry = options.entry(number);
         let out = dir.join(&format!("{number:04}-{}-{}", entry.workload.name(), entry.members));
         let run = one(&options.template, options.directories, &entry, out).await?;
@@ -127,7 +130,8 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
         runs.push(run);
         println!("{}", progress(&name, standing, &runs, started.elapsed(), options.time));
         store(&dir, &runs)?;
-        anyhow::ensure!(failures < FAILURES_MAX, "the harness failed in {failures} consecutive runs; see {}", name);
+        anyhow::ensure!(failures < FAILURES_MAX, "{failures} consecutive runs could not finish; see {}", name);
+        last_run_time = run_started.elapsed();
         number += 1;
     }
     conclude(&dir)

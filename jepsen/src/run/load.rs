@@ -15,9 +15,10 @@ use tokio::task::JoinSet;
 use super::state::FIRST_SAMPLER_PROCESS;
 pub use super::state::RunState;
 use super::watchers::{Collected, collect, read};
-use crate::api::{Checker, Driver, HORIZON, over_channels};
+use crate::api::{BUILT_IN_KEYS, Checker, Driver, HORIZON, is_new_store, over_channels};
 use crate::check::finding::{Finding, Judgement};
 use crate::check::judge::{explain, judge, worst};
+use crate::check::live::Live;
 use crate::check::liveness::{self, RECOVERED};
 use crate::check::revisions::resolve_rejections;
 use crate::check::watch::is_stalled;
@@ -28,12 +29,13 @@ use crate::history::op::{Op, Outcome, Reply, Request, prefix_end};
 use crate::history::stream::first_gap;
 use crate::nemesis::{Nemesis, Windows};
 use crate::overload::OverloadMonitor;
+use crate::progress;
 use crate::report::coverage::Gaps;
 use crate::report::tally::Tally;
 use crate::report::{RunDir, Verdict};
 use crate::rng::Rng;
 use crate::siege;
-use crate::target::ServerFailed;
+use crate::target::{ServerFailed, is_kelson_version};
 use crate::tls::Credentials;
 use crate::workload::script::{Script, Step};
 use crate::workload::{Kind, permissions, reader};
@@ -119,6 +121,7 @@ pub(super) fn store(history: &History, dir: &RunDir) -> anyhow::Result<Verdict> 
 
 /// Checks a history and writes the verdict and the HTML report to `dir`.
 pub fn conclude(history: &History, dir: &RunDir) -> anyhow::Result<Verdict> {
+    progress::set(format!("checking {} operations", history.ops.len()));
     let mut findings = judge(history);
     explain(&mut findings, history);
     // Count only puts. Status requests succeed even when clients are not served, and deletes
@@ -132,12 +135,25 @@ pub fn conclude(history: &History, dir: &RunDir) -> anyhow::Result<Verdict> {
         Judgement::Valid => Verdict::Valid,
     };
     let tally = Tally::of(history, &findings);
-    println!("{} with seed {}: {verdict:?}; {tally}", history.plan.workload, history.plan.seed);
+    let headline = format!("{} with seed {}: {verdict:?}; {tally}", history.plan.workload, history.plan.seed);
+    println!("{headline}");
     findings.iter().for_each(|finding| println!("  {finding}"));
+    if verdict == Verdict::Inconclusive && written < WRITTEN_MIN {
+        println!("  only {written} writes were acknowledged, and a verdict needs {WRITTEN_MIN}");
+    }
     let gaps = Gaps::of(history);
     gaps.store(dir)?;
     dir.write_json("verdict.json", &Outcomes { verdict, tally: &tally, findings: &findings })?;
     std::fs::write(dir.join("report.html"), crate::report::page::render(history, verdict, &findings, &gaps))?;
+    if verdict == Verdict::Invalid {
+        let Plan { disk_model, command, .. } = &history.plan;
+        let invalid = findings.iter().filter(|finding| finding.judgement == Judgement::Invalid);
+        let parts: Vec<String> = invalid.map(|finding| format!("{finding:#}")).collect();
+        let text = format!("{headline}\n\n{}\n\n{disk_model}", parts.join("\n\n"));
+        crate::report::failure::store(dir, text.trim_end(), command, &history.api)?;
+        disk_model.lines().for_each(|line| println!("  {line}"));
+        println!("  failure.txt and report.html in the run's directory explain the anomalies");
+    }
     Ok(verdict)
 }
 
@@ -160,19 +176,31 @@ pub async fn record(options: Options, cluster: Option<Arc<Cluster>>) -> anyhow::
     let base = clients[0].head().await?;
     let mut left = clients[0].keys_between("\0", BALLAST_PREFIX, base).await?;
     left.extend(clients[0].keys_between(&prefix_end(BALLAST_PREFIX), "\0", base).await?);
+    let built_in = left.extract_if(.., |kv| BUILT_IN_KEYS.contains(&kv.key.as_str())).count();
     left.retain(|kv| !kv.key.starts_with(siege::PREFIX));
     anyhow::ensure!(left.is_empty(), "a run requires an empty store, but the key count is {}", left.len());
     let is_api = options.kind == Kind::Api;
-    anyhow::ensure!(!is_api || base == 1, "the api workload requires a new cluster, but the revision is {base}");
+    anyhow::ensure!(
+        !is_api || is_new_store(built_in, base),
+        "the api workload requires a new cluster, but the revision is {base}"
+    );
     anyhow::ensure!(
         !is_api || !clients[0].reports_metadata().await,
         "the api workload requires a new cluster, but this one has users, roles, leases or alarms"
     );
     if users.is_some() && !is_api {
-        clients[0].enable_auth().await.context("creating users")?;
+        clients[0].enable_auth().await.context("the workload needs the Auth service, but creating its users failed")?;
+    }
+    let is_kelson = is_kelson_version(&options.version);
+    if !is_kelson
+        && matches!(options.kind, Kind::Lease | Kind::Lock | Kind::Election)
+        && let Some(error) = clients[0].lack_of_leases().await
+    {
+        anyhow::bail!("the {} workload needs leases, which the server lacks: {error}", options.kind.name());
     }
     let run_state = RunState { serializable: options.serializable, ..RunState::new(base) };
     let windows = Windows::new(run_state.started, run_state.collected.clone());
+    *run_state.live.lock() = (!is_api).then(|| Live::new(base));
     let rng = Rng::new(options.seed);
     let nodes = clients.len() as u32;
     let own = async |node: u32| Client::connect(&options.endpoints[node as usize], credentials, DEADLINE).await;
@@ -182,7 +210,8 @@ pub async fn record(options: Options, cluster: Option<Arc<Cluster>>) -> anyhow::
     if is_api {
         let channels = options.endpoints.iter().map(|url| Client::channel(url, credentials, DEADLINE));
         let transport = over_channels(channels.collect::<Result<_, _>>()?);
-        let mut driver = Driver::new(transport, nodes, options.seed, Checker::new(HORIZON).tolerant());
+        let mut driver = Driver::new(transport, nodes, options.seed, Checker::new(HORIZON).tolerant().announcing());
+        driver.needs_survey = !is_kelson;
         driver.needs_tokens = options.endpoints.iter().any(|url| url.starts_with("https:"));
         let run =
             super::api::Run { driver, nodes, rate: options.rate, windows: windows.clone(), cluster, learner_url: None };
@@ -228,13 +257,18 @@ pub async fn record(options: Options, cluster: Option<Arc<Cluster>>) -> anyhow::
         drivers.spawn(drive(script, client, process, node, interval, run_state.clone()));
     }
 
+    let mut monitor = JoinSet::new();
+    monitor.spawn(super::monitor::follow(options.kind, options.time, run_state.clone(), windows.clone()));
     tokio::time::sleep(options.time).await;
     stop_nemeses.send_replace(true);
     while let Some(done) = nemeses.join_next().await {
         done.context("a nemesis panicked")?;
     }
+    drop(monitor);
+    *run_state.live.lock() = None;
+    progress::set(format!("{}: waiting for the members to settle, and reading their final state", options.kind.name()));
     if let Some(why) = windows.failure() {
-        anyhow::bail!("the harness failed: {why}");
+        anyhow::bail!("the run could not finish: {why}");
     }
     let mut steps = Vec::new();
     if let Some(task) = api {
@@ -315,6 +349,7 @@ pub async fn record(options: Options, cluster: Option<Arc<Cluster>>) -> anyhow::
         arguments: options.arguments,
         version: options.version,
         sha256: options.sha256,
+        disk_model: String::new(),
         busy: pulse.end(),
     };
     // The checkers need the complete revision log. A gap is a harness failure unless a member
@@ -462,7 +497,7 @@ pub(super) async fn final_reads(
         let late = run_state.now() > asked_from + RECOVER_MAX.as_nanos() as u64;
         let (round, members) = (&ops[before..], clients.len());
         let settled = liveness::equal_hashes(round, members) || liveness::hashes_never_equal(round);
-        if healed == 0 || late || settled {
+        if healed == 0 || late || settled || liveness::lacks_hashes(round) {
             return Ok(ops);
         }
         tokio::time::sleep(STATUS_INTERVAL).await;

@@ -8,6 +8,7 @@ pub mod faults;
 mod idle_learner;
 pub mod load;
 pub mod migrate;
+mod monitor;
 pub mod operator;
 pub mod pressure;
 pub mod prove;

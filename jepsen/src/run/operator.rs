@@ -10,9 +10,6 @@ use crate::operator::report::{Kind, Report, Totals};
 use crate::operator::{self, Options};
 use crate::report::{RunDir, Verdict};
 
-/// A progress line is printed after this many sequences.
-const PROGRESS_SEQUENCES: usize = 100;
-
 /// Ends the sequences when the run is dropped, as it is on SIGINT.
 struct CancelOnDrop(Arc<AtomicBool>);
 
@@ -26,6 +23,8 @@ impl Drop for CancelOnDrop {
 /// `verdict.json` there.
 pub async fn run(options: Options, is_verbose: bool, out: Option<PathBuf>) -> anyhow::Result<Verdict> {
     let (_cancel, first_seed) = (CancelOnDrop(options.cancel.clone()), options.seeds.start);
+    let total = options.seeds.end - first_seed;
+    crate::progress::set(format!("0 of {total} sequences done"));
     let done = AtomicUsize::new(0);
     let print = move |report: &Report| {
         let seed = report.seed;
@@ -35,9 +34,7 @@ pub async fn run(options: Options, is_verbose: bool, out: Option<PathBuf>) -> an
             print!("{report}");
         }
         let done = done.fetch_add(1, Ordering::Relaxed) + 1;
-        if done.is_multiple_of(PROGRESS_SEQUENCES) {
-            println!("{done} sequences done");
-        }
+        crate::progress::set(format!("{done} of {total} sequences done"));
     };
     let totals = tokio::task::spawn_blocking(move || operator::run(&options, print)).await?;
     print!("\n{totals}");

@@ -136,6 +136,9 @@ impl Trial {
         }
         self.candidates += 1;
         for number in 1..=self.options.tries {
+            if number > 1 && self.started.elapsed() > self.options.budget {
+                break;
+            }
             self.runs += 1;
             let out = self.options.out.join(format!("try-{}", self.runs));
             let run = one(&self.options.template, self.options.directories, &entry, out.clone()).await?;

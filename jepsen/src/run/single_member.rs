@@ -27,7 +27,7 @@ pub async fn run(template: &Template, mut load: load::Options) -> anyhow::Result
         // On an idle host the server might have responded in time.
         let is_busy = matches!(error, NotReady::Silent(..)) && !pulse.end().is_empty();
         anyhow::ensure!(!is_busy, "the host was overloaded: {text}");
-        return Err(ServerFailed::from_log(text, &words));
+        return Err(template.first_start_error(ServerFailed::from_log(text, &words)));
     }
     drop(pulse);
     load.endpoints = vec![template.url()];

@@ -4,6 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
+
+use crate::check::live::Live;
 use crate::client::Client;
 use crate::history::op::{Op, Range, Request};
 
@@ -28,6 +31,8 @@ pub struct RunState {
     /// The revision before the run.
     pub base: i64,
     pub(super) serializable: bool,
+    /// The checker that runs during the load, until its first anomaly.
+    pub(super) live: Arc<Mutex<Option<Live>>>,
 }
 
 impl RunState {
@@ -44,6 +49,7 @@ impl RunState {
             collected: Arc::new(AtomicI64::new(base)),
             base,
             serializable: false,
+            live: Arc::default(),
         }
     }
 
@@ -83,6 +89,9 @@ impl RunState {
         };
         let op = Op { id, process, node, start, end: self.now(), request, outcome };
         self.head.fetch_max(op.reply().map_or(0, |reply| reply.rev), Ordering::Relaxed);
+        if let Some(live) = &mut *self.live.lock() {
+            live.add_op(&op);
+        }
         op
     }
 }

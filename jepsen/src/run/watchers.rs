@@ -77,6 +77,7 @@ pub async fn collect(client: Client, node: u32, run_state: RunState) -> Collecte
                         }
                         let t = run_state.now();
                         let empty = |rev| Entry { node, rev, t, events: Vec::new() };
+                        let first = last + 1;
                         for event in response.drain(..) {
                             let rev = event.kv.mod_revision;
                             // The watch covers all keys and every revision has an event, so any gap
@@ -86,6 +87,9 @@ pub async fn collect(client: Client, node: u32, run_state: RunState) -> Collecte
                             }
                             last = last.max(rev);
                             entries.entry(rev).or_insert_with(|| empty(rev)).events.push(event);
+                        }
+                        if let Some(live) = &mut *run_state.live.lock() {
+                            entries.range(first..).for_each(|(_, entry)| live.add_entry(entry));
                         }
                         run_state.collected.fetch_max(last, Ordering::Relaxed);
                     }

@@ -206,6 +206,7 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
     println!("|---|---|---:|---:|---:|---:|---:|---:|");
     let mut verdict = Verdict::Valid;
     for attacks in rounds {
+        crate::progress::set(format!("{attacks:?} for {:?}", options.time));
         let before = term(&client).await?;
         let victim = Victim::new(options.server, Instant::now() + options.time);
         let (felt, memory) = run_attacks(&victim, options.server, &attacks, options.pid).await?;

@@ -4,6 +4,7 @@
 //! first request that is not served. Because there is no other writer, the member is current
 //! throughout, so even serializable reads, watches and permission checks have one right answer.
 
+mod partial;
 mod scenarios;
 mod watches;
 
@@ -72,6 +73,8 @@ pub struct Driver {
     pub history: Vec<Vec<Record>>,
     /// The checker, which has seen all steps.
     pub checker: Checker,
+    /// Makes the first session find out what the server lacks. The checker must be tolerant.
+    pub needs_survey: bool,
 }
 
 impl Driver {
@@ -92,6 +95,7 @@ impl Driver {
             needs_tokens: false,
             history: Vec::new(),
             checker,
+            needs_survey: false,
         }
     }
 
@@ -112,7 +116,7 @@ impl Driver {
             let is_read =
                 self.barrier().await.is_some() && self.set_up().await.is_some() && self.read_back().await.is_some();
             // The read-back may reveal that an indeterminate write undid the setup.
-            if is_read && self.generator.setup(self.checker.model()).is_none() {
+            if is_read && self.next_setup().is_none() {
                 return true;
             }
         }
@@ -226,14 +230,16 @@ impl Driver {
     }
 
     async fn barrier(&mut self) -> Option<()> {
-        // This read needs no token, and shows whether other requests do.
-        let (record, _) = self.call("", Request::AuthStatus(Default::default()), BARRIER_TIMEOUT).await;
+        if self.needs_survey {
+            self.survey().await?;
+        }
+        let (record, _) = self.call("", self.checker.support.barrier(), BARRIER_TIMEOUT).await;
         self.commit(vec![record])
     }
 
     async fn set_up(&mut self) -> Option<()> {
         for _ in 0..SETUP_REQUESTS_MAX {
-            let Some(request) = self.generator.setup(self.checker.model()) else { return Some(()) };
+            let Some(request) = self.next_setup() else { return Some(()) };
             self.send(ROOT, request).await?;
         }
         None
@@ -256,6 +262,8 @@ impl Driver {
     }
 
     async fn send_concurrently(&mut self, user: &str, requests: &[Request]) -> Option<()> {
+        let requests =
+            &Vec::from_iter(requests.iter().filter_map(|request| self.checker.support.adapt(request.clone())));
         let (start, deadline, mut step) = (self.now(), Instant::now() + self.timeout(), Vec::new());
         let open = |request| Stream::open(&self.transport, self.node, self.tokens.get(user).cloned(), request);
         let streams: Vec<_> = requests.iter().map(open).collect();
@@ -275,6 +283,7 @@ impl Driver {
     }
 
     async fn send(&mut self, user: &str, request: Request) -> Option<()> {
+        let Some(request) = self.checker.support.adapt(request) else { return Some(()) };
         let user = self.log_in(user).await?;
         let (mut record, _) = self.call(user, request.clone(), self.timeout()).await;
         for _ in 0..LEASE_RETRIES {

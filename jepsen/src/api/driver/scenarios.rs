@@ -60,6 +60,7 @@ impl Driver {
                 continue;
             }
             let done = match scenario {
+                _ if self.cannot_play(scenario) => Some(()),
                 Scenario::Grow => {
                     self.generator.is_large = true;
                     let before = unsent.len();

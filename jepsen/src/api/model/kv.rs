@@ -59,6 +59,23 @@ impl Store {
         self.at(self.revision())
     }
 
+    /// Returns the events of a revision, or none if it is not readable.
+    pub fn changes(&self, revision: i64) -> &[Event] {
+        if (self.oldest()..=self.revision()).contains(&revision) { &self.at(revision).events } else { &[] }
+    }
+
+    /// Adds the keys that a new server created by itself, each at its revision.
+    pub fn adopt(&mut self, kvs: &[KeyValue], revision: i64) {
+        let at = |revision: i64| {
+            let kvs =
+                kvs.iter().filter(|kv| kv.mod_revision <= revision).map(|kv| KeyValue { version: 1, ..kv.clone() });
+            let new = kvs.clone().filter(|kv| kv.mod_revision == revision);
+            let events = new.map(|kv| Event { kv: Some(kv), ..Default::default() }).collect();
+            Arc::new(Revision { events, kvs: kvs.map(Arc::new).collect() })
+        };
+        self.history = Arc::new((1..=revision).map(at).collect());
+    }
+
     /// Returns the current key-value pairs.
     pub fn kvs(&self) -> &[Arc<KeyValue>] {
         &self.current().kvs

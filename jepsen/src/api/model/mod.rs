@@ -243,7 +243,7 @@ fn ensure(condition: bool, error: &'static str) -> Predicted<()> {
 }
 
 /// Returns true if a request's range, given as `start` and `end`, contains `key`.
-fn contains(start: &[u8], end: &[u8], key: &[u8]) -> bool {
+pub fn contains(start: &[u8], end: &[u8], key: &[u8]) -> bool {
     match end {
         [] => key == start,
         [0] => key >= start,

@@ -13,6 +13,7 @@ use super::order::{self, Placed};
 use super::visible::Visible;
 use super::{Kind, Violation};
 use crate::client::{Event, Hash};
+use crate::decoded::{Value as Decoded, first_difference};
 use crate::history::{Action, Key, Kv, Operation, Outcome, Value};
 
 /// Maximum number of violations reported. Further ones add no information.
@@ -90,6 +91,8 @@ pub struct Ledger {
     leases: BTreeMap<i64, LeaseFacts>,
     hash: Option<Hash>,
     totals: Totals,
+    /// True if the server reports 0 as the version of every key.
+    pub lacks_versions: bool,
 }
 
 /// Working state for replaying one epoch, the interval between two observations.
@@ -109,6 +112,11 @@ impl Ledger {
     /// Creates the ledger for an empty server at revision 1.
     pub fn new() -> Self {
         Self { head: 1, ..Self::default() }
+    }
+
+    /// Creates the ledger of a new store in which the server created `kvs` by itself.
+    pub fn starting_with(kvs: &[Kv], head: i64) -> Self {
+        Self { head, state: kvs.iter().map(|kv| (kv.key.clone(), kv.clone())).collect(), ..Self::default() }
     }
 
     /// Returns the last verified revision. Compacting past it would discard unchecked events.
@@ -212,11 +220,10 @@ impl Ledger {
         for (revision, known) in self.log.range(seen.compacted + 1..) {
             let now = revisions.get(revision);
             if now != Some(known) {
-                let text = format!(
-                    "revision {revision} was {} and is now {}",
-                    show(known),
-                    now.map_or("missing".into(), |e| show(e))
-                );
+                let text = match now {
+                    Some(now) => format!("revision {revision} changed: {}", first_difference("events", now, known)),
+                    None => format!("revision {revision} was {} and is now missing", show(known)),
+                };
                 violations.push(Violation::new(Kind::HistoryChanged, text));
             }
         }
@@ -425,7 +432,7 @@ impl Ledger {
             let before = self.state.get(&event.kv.key);
             let expected = Kv {
                 create_revision: before.map_or(revision, |kv| kv.create_revision),
-                version: before.map_or(1, |kv| kv.version + 1),
+                version: if self.lacks_versions { 0 } else { before.map_or(1, |kv| kv.version + 1) },
                 mod_revision: revision,
                 lease,
                 ..event.kv.clone()
@@ -433,7 +440,11 @@ impl Ledger {
             if event.kv != expected {
                 replay.report(
                     Kind::WrongFields,
-                    format!("expected {}, found {}", show_kv(&expected), show_kv(&event.kv)),
+                    format!(
+                        "the event for {} at revision {revision}: {}",
+                        expected.key,
+                        first_difference("kv", &event.kv, &expected)
+                    ),
                 );
             }
         }
@@ -516,10 +527,9 @@ impl Ledger {
         }
         for (key, kv) in &self.state {
             if shown.get(key) != Some(&kv) {
-                let shown = shown.get(key).map_or("missing".into(), |kv| show_kv(kv));
                 violations.push(Violation::new(
                     Kind::StateDiffers,
-                    format!("expected {}, but in the full scan it is {shown}", show_kv(kv)),
+                    format!("{key} in the full scan: {}", first_difference("kv", &shown.get(key), kv)),
                 ));
             }
         }
@@ -703,7 +713,8 @@ fn show_action(action: &Action) -> String {
         Action::Many { puts, deletes } => {
             format!("{} puts and {} deletes in one transaction", puts.len(), deletes.len())
         }
-        other => format!("{other:?}"),
+        Action::Put { key, .. } | Action::Cas { key, .. } => format!("a put of {key}"),
+        other => Decoded::of(other).to_string(),
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::{Medium, REQUEST_DEADLINE, Run, millis};
 use crate::api::{Checker, Driver, Failure, Scenario, over_channels};
-use crate::check::{Kind, Violation};
+use crate::check::{Kind, Violation, context};
 use crate::client::Client;
 use crate::cluster::LOW_BCRYPT_COST;
 use crate::history::api::operations;
@@ -22,9 +22,13 @@ const LARGE_ROUNDS: usize = 3;
 impl Run {
     pub(super) async fn api_rounds(&mut self, cuts: &[PlannedCut]) -> anyhow::Result<()> {
         let mut medium = self.medium()?;
-        self.options.template.arguments.push(LOW_BCRYPT_COST.into());
+        let flag = self.options.template.first_accepted(&[LOW_BCRYPT_COST]);
+        self.options.template.arguments.extend(flag);
         let transport = over_channels(vec![Client::channel(&self.options.template.url(), None, REQUEST_DEADLINE)?]);
-        let mut driver = Driver::new(transport, 1, self.options.plan.seed, Checker::new(HORIZON));
+        let checker =
+            if self.is_kelson { Checker::new(HORIZON) } else { Checker::new(HORIZON).tolerant().announcing() };
+        let mut driver = Driver::new(transport, 1, self.options.plan.seed, checker);
+        driver.needs_survey = !self.is_kelson;
         let (clock, mut faults) = (Instant::now(), Vec::new());
         for round in 0..=cuts.len() {
             let started = Instant::now();
@@ -46,26 +50,41 @@ impl Run {
                 );
             }
             let Some(cut) = cuts.get(round).filter(|_| driver.checker.failure.is_none()) else { break };
+            self.show_progress();
             self.api_load(&mut driver, &mut server, &medium, cut).await?;
             if driver.checker.failure.is_some() || !self.violations.is_empty() {
                 break;
             }
             self.crash(&mut medium, server, self.reports.len(), cut, &[]).await?;
             let end = clock.elapsed().as_nanos() as u64;
-            faults.push(Fault { name: self.options.name().into(), end, effect: 1, ..Fault::default() });
+            let evidence = format!("crash {}, followed by a restart", self.reports.len());
+            faults.push(Fault {
+                name: self.options.name().into(),
+                nodes: vec![0],
+                start: end,
+                evidence,
+                end,
+                effect: 1,
+                ..Fault::default()
+            });
         }
         let history =
             History { ops: operations(&driver.history).collect(), api: driver.history, faults, ..History::default() };
         self.api_writes = history.ops.iter().filter(|op| op.request.may_put() && op.reply().is_some()).count() as u64;
         Gaps::of(&history).merge_into(&mut self.gaps);
-        match driver.checker.failure {
-            Some(Failure::Anomaly(_, text)) => self.violations.push(Violation::new(Kind::ModelMismatch, text)),
-            Some(Failure::Undecided(why)) => anyhow::bail!(why),
-            None => {}
+        let finding = crate::check::api::finding(&driver.checker);
+        for anomaly in &finding.anomalies {
+            let time = history.ops.iter().find(|op| anomaly.operations.contains(&op.id)).map_or(u64::MAX, |op| op.end);
+            let text = format!("{}{}{}", anomaly.text, anomaly.details, context::faults(&history.faults, time));
+            self.violations.push(Violation::new(Kind::ModelMismatch, text));
+        }
+        if let Some(Failure::Undecided(why)) = driver.checker.failure {
+            anyhow::bail!(why);
         }
         if self.options.keep_history || !self.violations.is_empty() {
             self.dir.write_lines("api.jsonl", &history.api)?;
         }
+        self.api_steps = history.api;
         if self.violations.is_empty() { Ok(()) } else { self.keep_evidence(&medium) }
     }
 

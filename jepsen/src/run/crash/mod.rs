@@ -6,6 +6,8 @@
 
 mod api;
 mod coverage;
+mod output;
+mod support;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
@@ -16,9 +18,9 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use tokio::task::JoinSet;
 
-use crate::chaosfs::{self, ChaosFs, Cut, Directories};
+use crate::chaosfs::{self, ChaosFs, Cut, Directories, TornPages};
 use crate::check::durability::Ledger;
-use crate::check::{Kind, Violation};
+use crate::check::{Kind, Violation, context};
 use crate::client::{Client, Error};
 use crate::history::Operation;
 use crate::history::op::Op;
@@ -27,7 +29,7 @@ use crate::plan::{Plan, PlannedCut};
 use crate::report::coverage::Gaps;
 use crate::report::{CutReport, RunDir, Summary, Verdict, command_line};
 use crate::rng::Rng;
-use crate::target::{NotReady, Server, Template};
+use crate::target::{NotReady, Server, ServerFailed, Template};
 use crate::workload::mix::Mix;
 
 /// Request timeout. A request that times out is indeterminate.
@@ -41,10 +43,6 @@ const ERROR_BACKOFF: Duration = Duration::from_millis(20);
 const EPOCHS_KEPT: usize = 3;
 /// A run with fewer acknowledged writes per crash is inconclusive.
 const WRITES_PER_CRASH_MIN: u64 = 5;
-/// Maximum number of violations printed. `verdict.json` has the rest.
-const VIOLATIONS_SHOWN: usize = 12;
-/// Maximum number of characters printed per violation.
-const SHOWN_CHARS: usize = 300;
 
 /// Options of a crash test.
 #[derive(Clone, Debug)]
@@ -161,6 +159,12 @@ struct Run {
     api_writes: u64,
     /// The parts of the API that no round has exercised.
     gaps: Option<Gaps>,
+    is_kelson: bool,
+    /// False if the server lacks them, so that the clients must do without.
+    has_leases: bool,
+    /// The operations and crashes that led to the first violation.
+    details: String,
+    api_steps: Vec<Vec<crate::api::Record>>,
 }
 
 /// Runs a plan to completion or to the first violation. An error means that the harness failed.
@@ -174,6 +178,7 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
         options.plan.seed,
         dir.path().display()
     );
+    options.template.try_start().await?;
     let mixes = (0..options.clients)
         .map(|process| Mix::new(process, options.plan.client(process), options.large_values))
         .collect();
@@ -189,12 +194,20 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
         compacted: 0,
         api_writes: 0,
         gaps: None,
+        is_kelson: options.template.is_kelson(),
+        has_leases: true,
+        details: String::new(),
+        api_steps: Vec::new(),
         options,
     };
     let failure = run.rounds().await.err();
     let summary = run.summary(failure.as_ref().map(|error| format!("{error:#}")));
     run.dir.write_json("verdict.json", &summary)?;
-    print_summary(&summary, &run.dir);
+    let text = output::result(&summary);
+    println!("{text}\n{}", run.dir.join("verdict.json").display());
+    if summary.verdict == Verdict::Invalid {
+        crate::report::failure::store(&run.dir, &text, &summary.command, &run.api_steps)?;
+    }
     Ok(summary.verdict)
 }
 
@@ -214,7 +227,7 @@ impl Run {
         if let Some(fs) = medium.power() {
             fs.faults(|faults| {
                 faults.lying_sync = self.options.lying_sync;
-                faults.small_sectors = self.options.template.is_etcd();
+                faults.small_sectors = self.options.template.torn_pages() == TornPages::Sectors;
             });
         }
         Ok(medium)
@@ -238,6 +251,9 @@ impl Run {
                     return self.not_ready(&medium, &server, &error);
                 }
             };
+            if number == 0 && !self.is_kelson {
+                self.survey(&client).await?;
+            }
             let start_ms = millis(started);
             self.judge(&client, &mut server, &epoch, start_ms).await?;
             self.keep_history(number, &epoch)?;
@@ -246,9 +262,11 @@ impl Run {
                 return Ok(());
             }
             let Some(cut) = cuts.get(number) else { break };
+            self.show_progress();
             let died;
             (epoch, died) = self.load(&mut server, medium.power(), cut).await?;
             coverage::gaps(&epoch, (number > 0).then(|| self.options.name())).merge_into(&mut self.gaps);
+            self.note_rejections(&epoch);
             if let Some(status) = died {
                 let text = format!("the server exited unexpectedly under load ({status}): {}", server.log_tail());
                 self.violations.push(Violation::new(Kind::Died, text));
@@ -261,12 +279,17 @@ impl Run {
         Ok(())
     }
 
+    fn show_progress(&self) {
+        crate::progress::set(format!("crash {} of {}", self.reports.len() + 1, self.options.plan.cuts.len()));
+    }
+
     fn not_ready(&mut self, medium: &Medium, server: &Server, error: &NotReady) -> anyhow::Result<()> {
         let log = server.log_tail();
         if log.to_lowercase().contains("address already in use") {
             anyhow::bail!("port {} is in use by another process", self.options.template.port);
         }
-        self.violations.push(Violation::new(Kind::Unbootable, format!("{error}; server log: {log}")));
+        let text = ServerFailed::from_log(format!("{error}; server log: {log}"), &log).downcast::<ServerFailed>()?.0;
+        self.violations.push(Violation::new(Kind::Unbootable, text));
         self.keep_evidence(medium)
     }
 
@@ -286,8 +309,12 @@ impl Run {
         let clock = move || epoch_started.elapsed().as_nanos() as u64;
         match observe(&client, &self.ledger, self.compacted, clock).await {
             Ok(seen) => {
-                self.violations = self.ledger.judge(epoch, &seen);
-                if !self.violations.is_empty() {
+                self.note_versions(&seen.state);
+                self.violations.extend(self.ledger.judge(epoch, &seen));
+                if let Some(first) = self.violations.first() {
+                    let ops: Vec<Op> = epoch.iter().map(Op::from).collect();
+                    self.details = context::operations(&first.text, &[], &ops);
+                    self.details += &format!("\n  The state was read after crash {}.", self.reports.len());
                     self.dir.write_json("state.json", &seen.state)?;
                     self.dir.write_lines("events.jsonl", &seen.events)?;
                 }
@@ -305,7 +332,7 @@ impl Run {
             report.start_ms = start_ms;
             report.check_ms = millis(started);
             report.head = self.ledger.head();
-            let line = progress(report, self.options.plan.cuts.len(), &self.ledger, self.violations.len());
+            let line = output::progress(report, self.options.plan.cuts.len(), &self.ledger, self.violations.len());
             println!("{line}");
         }
         Ok(())
@@ -329,6 +356,7 @@ impl Run {
                 stop: stop.clone(),
                 run_started: self.started,
                 compactable: self.ledger.head(),
+                has_leases: self.has_leases,
                 interval,
             };
             clients.spawn(driver.drive(mix));
@@ -403,8 +431,10 @@ impl Run {
         let cut = self.options.power.map(|_| pages_lost);
         let why = inconclusive_reason(cut, self.reports.len() as u64, totals.writes_acknowledged);
         let (verdict, reason) = match (&failure, why) {
-            _ if !self.violations.is_empty() => (Verdict::Invalid, self.violations[0].to_string()),
-            (Some(failure), _) => (Verdict::Inconclusive, format!("the harness failed: {failure}")),
+            _ if !self.violations.is_empty() => {
+                (Verdict::Invalid, self.violations[0].to_string().lines().take(1).collect())
+            }
+            (Some(failure), _) => (Verdict::Inconclusive, format!("the run could not finish: {failure}")),
             (None, Some(why)) => (Verdict::Inconclusive, why),
             (None, None) => (Verdict::Valid, String::new()),
         };
@@ -425,6 +455,12 @@ impl Run {
             start_ms_max: self.reports.iter().map(|report| report.start_ms).max().unwrap_or(0),
             totals,
             violations: self.violations.clone(),
+            details: self.details.clone(),
+            disk_model: self
+                .options
+                .power
+                .map(|dirs| chaosfs::describe_model(dirs, self.options.template.torn_pages()))
+                .unwrap_or_default(),
             took_seconds: self.started.elapsed().as_secs(),
         }
     }
@@ -472,6 +508,7 @@ struct Driver {
     stop: Arc<AtomicBool>,
     run_started: Instant,
     compactable: i64,
+    has_leases: bool,
     interval: Duration,
 }
 
@@ -482,6 +519,9 @@ impl Driver {
         while !self.stop.load(Ordering::Relaxed) {
             let id = self.ids.fetch_add(1, Ordering::Relaxed);
             let action = mix.next(id, self.compactable);
+            if !self.has_leases && support::needs_leases(&action) {
+                continue;
+            }
             let start = self.run_started.elapsed().as_nanos() as u64;
             let outcome = self.client.perform(&action).await;
             let end = self.run_started.elapsed().as_nanos() as u64;
@@ -524,66 +564,6 @@ fn history_name(epoch: usize) -> String {
 
 fn millis(since: Instant) -> u64 {
     since.elapsed().as_millis() as u64
-}
-
-fn progress(report: &CutReport, planned: usize, ledger: &Ledger, violations: usize) -> String {
-    let totals = ledger.totals();
-    let disk = report.keep.map_or(String::new(), |keep| {
-        format!(
-            " page survival {keep:<3}, fsync stall {:>2} ms, pages dirty {} lost {} torn {}, directory changes \
-             lost {},",
-            report.hold_ms, report.pages_dirty, report.pages_lost, report.pages_torn, report.entries_lost
-        )
-    });
-    format!(
-        "{:>4}/{planned}: load {:>4} ms,{disk} acked {} ({} total), indeterminate {}, revision {}, startup {} ms, \
-         check {} ms, lost writes {}{}",
-        report.number,
-        report.load_ms,
-        report.acknowledged,
-        totals.acknowledged,
-        report.unknown,
-        report.head,
-        report.start_ms,
-        report.check_ms,
-        totals.lost,
-        if violations > 0 { format!(", VIOLATIONS {violations}") } else { String::new() }
-    )
-}
-
-fn print_summary(summary: &Summary, dir: &RunDir) {
-    println!(
-        "{:?}: {} crashes ({} power cuts), {} of {} unsynced pages lost, {} writes acknowledged, {} indeterminate \
-         ({} applied), {} events checked, {} hashes compared, {} writes lost, {} s{}",
-        summary.verdict,
-        summary.crashes,
-        summary.power_cuts,
-        summary.pages_lost,
-        summary.pages_dirty,
-        summary.totals.writes_acknowledged,
-        summary.totals.unknown,
-        summary.totals.unknown_applied,
-        summary.totals.events_checked,
-        summary.totals.hashes_compared,
-        summary.totals.lost,
-        summary.took_seconds,
-        if summary.violations.is_empty() && !summary.reason.is_empty() {
-            format!("; {}", shorten(&summary.reason))
-        } else {
-            String::new()
-        }
-    );
-    // Violations can be long, because they quote the server's log.
-    for violation in summary.violations.iter().take(VIOLATIONS_SHOWN) {
-        println!("  {}", shorten(&violation.to_string()));
-    }
-    println!("{}", dir.join("verdict.json").display());
-}
-
-/// Truncates text to one line for the terminal. `verdict.json` has the full text.
-fn shorten(text: &str) -> String {
-    let line: String = text.chars().map(|c| if c == '\n' { ' ' } else { c }).take(SHOWN_CHARS).collect();
-    if line.len() < text.len() { format!("{line} …") } else { line }
 }
 
 #[cfg(test)]

@@ -281,11 +281,14 @@ struct Row {
 pub async fn run(template: Template, situations: &[FaultScenario], out: Option<PathBuf>) -> anyhow::Result<Verdict> {
     let dir = RunDir::create(out.as_deref(), "faults", 0)?;
     println!("fault scenarios for {}; output in {}", template.binary.display(), dir.path().display());
+    println!("A power cut in these scenarios drops all unsynced pages. Any fsync makes new files survive, as on ext4.");
+    template.try_start().await?;
     let mut rows = Vec::new();
     for situation in situations {
+        crate::progress::set(format!("scenario {} of {}: {}", rows.len() + 1, situations.len(), situation.name()));
         let finding = match situation.check(&template, &dir).await {
             Ok(finding) => finding,
-            Err(error) => Finding::inconclusive(format!("the harness failed: {error:#}")),
+            Err(error) => Finding::inconclusive(format!("the scenario could not finish: {error:#}")),
         };
         println!(
             "{:?}: {}\n    expected: {}\n    observed: {}",

@@ -192,12 +192,12 @@ pub async fn restore_killed(template: &Template, log: PathBuf) -> anyhow::Result
 
 /// Builds the target's `etcdutl snapshot restore` command for a single member.
 fn restore(template: &Template, file: &Path, data_dir: &Path) -> Command {
-    let mut command = Command::new(match template.is_etcd() {
-        true => template.binary.with_file_name("etcdutl"),
-        false => template.binary.clone(),
-    });
+    let is_kelson = template.is_kelson();
+    let sibling = Some(template.binary.with_file_name("etcdutl")).filter(|path| path.exists());
+    let mut command =
+        Command::new(if is_kelson { template.binary.clone() } else { sibling.unwrap_or("etcdutl".into()) });
     let member = template.single_member();
-    command.args((!template.is_etcd()).then_some("utl")).args(["snapshot", "restore"]).arg(file);
+    command.args(is_kelson.then_some("utl")).args(["snapshot", "restore"]).arg(file);
     command.arg("--data-dir").arg(data_dir).args([
         "--name",
         &member.name,

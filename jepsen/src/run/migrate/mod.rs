@@ -92,6 +92,7 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
         let seed = options.seed.wrapping_add(round.into());
         for &method in &options.methods {
             let name = method.name();
+            crate::progress::set(format!("migrating by {name}, round {} of {}", round + 1, options.rounds));
             let dir = RunDir::begin(Some(&root.join(&format!("{name}-{seed}"))), &name, seed)?;
             let verdict = run_method(&options, method, seed, &dir).await.unwrap_or_else(|error| {
                 eprintln!("jepsen: {error:#}\nThe logs are in {}", dir.path().display());

@@ -79,6 +79,7 @@ async fn run_plan(plan: &'static Plan, options: &Options, dir: RunDir) -> anyhow
     let mut problems = Vec::new();
     let mut peak_bytes = 0;
     for step in [Step::Start].iter().chain(plan.steps).chain(&[Step::Verify, Step::AwaitBackup]) {
+        crate::progress::set(format!("{}: {step:?}", plan.name));
         let started = Instant::now();
         let summary = run_step(&fixture, *step, options).await;
         let step_peak_bytes = fixture.watchdog.take_peak_bytes();

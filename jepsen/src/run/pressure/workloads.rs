@@ -8,7 +8,7 @@ use super::{Options, WORKLOAD_TIME};
 use crate::client::NO_SPACE;
 use crate::history::op::{Op, Outcome};
 use crate::nemesis::Nemesis;
-use crate::nemesis::lane::Lane;
+use crate::nemesis::lane::{Lane, OVERTIME_MAX};
 use crate::nemesis::schedule::{Kind, schedule};
 use crate::report::{RunDir, Verdict};
 use crate::run::{chaos, load};
@@ -33,7 +33,13 @@ pub async fn run(fixture: &Fixture, workload: Workload, kinds: &[Kind], options:
     dir.write_json(chaos::SCHEDULE, &schedule)?;
     let mut nemeses: Vec<Box<dyn Nemesis>> = Vec::new();
     for (lane, steps) in schedule {
-        nemeses.push(Box::new(Lane { cluster: cluster.clone(), steps, lane, running_lanes: Arc::new(()) }));
+        nemeses.push(Box::new(Lane {
+            overtime: OVERTIME_MAX,
+            cluster: cluster.clone(),
+            steps,
+            lane,
+            running_lanes: Arc::new(()),
+        }));
     }
     let load = load::Options {
         kind: workload,

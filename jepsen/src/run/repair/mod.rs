@@ -96,6 +96,7 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
     let (mut rows, mut worst) = (Vec::new(), Verdict::Valid);
     for scenario in &options.scenarios {
         let name = scenario.name();
+        crate::progress::set(format!("scenario {name}"));
         println!("{name}");
         let logs = RunDir::create(Some(&dir.join(&name)), &name, options.seed)?;
         let (verdict, observed) = match run_scenario(*scenario, &options, logs).await {
@@ -152,6 +153,12 @@ async fn run_scenario(scenario: Scenario, options: &Options, dir: RunDir) -> any
 
 async fn run_rounds(fixture: &mut Fixture, scenario: Scenario, options: &Options) -> anyhow::Result<()> {
     for round in 0..scenario.rounds(options.rounds) {
+        crate::progress::set(format!(
+            "{}: round {} of {}",
+            scenario.name(),
+            round + 1,
+            scenario.rounds(options.rounds)
+        ));
         tokio::time::sleep(ROUND_PAUSE).await;
         match scenario {
             Scenario::Wipe => scenarios::wipe(fixture).await?,

@@ -1,0 +1,63 @@
+//! Keeps the driver going on a server that lacks parts of etcd's API.
+
+use super::{Driver, Outcome, ROOT, Request, SETUP_REQUESTS_MAX, Scenario, pb};
+use crate::api::support::NO_IDS;
+use crate::api::transport::supply_ids;
+use crate::proto::{v3electionpb, v3lockpb};
+
+impl Driver {
+    /// Reads the new store and tries each service, with requests that change nothing.
+    pub(super) async fn survey(&mut self) -> Option<()> {
+        let all = Request::Range(pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() });
+        if self.probe(all.clone()).await? == Outcome::Rejected(NO_IDS.into()) {
+            supply_ids(&mut self.transport);
+            self.probe(all).await?;
+        }
+        for request in [
+            Request::AuthStatus(Default::default()),
+            Request::LeaseRevoke(pb::LeaseRevokeRequest { id: i64::MAX }),
+            Request::Alarm(Default::default()),
+            Request::Unlock(v3lockpb::UnlockRequest { key: "absent".into() }),
+            Request::Leader(v3electionpb::LeaderRequest { name: "absent".into() }),
+        ] {
+            self.probe(request).await?;
+        }
+        self.needs_survey = false;
+        Some(())
+    }
+
+    async fn probe(&mut self, request: Request) -> Option<Outcome> {
+        let (record, _) = self.call("", request, self.timeout()).await;
+        let outcome = record.outcome.clone();
+        self.commit(vec![record]).map(|()| outcome)
+    }
+
+    /// Returns the next setup request that the server can serve, if one is missing.
+    pub(super) fn next_setup(&mut self) -> Option<Request> {
+        let mut request = self.generator.setup(self.checker.model())?;
+        // The generator proceeds to the next request once this copy has the effect of the last.
+        let mut model = self.checker.model().clone();
+        for _ in 0..SETUP_REQUESTS_MAX {
+            let is_possible = match &request {
+                // The transaction is repeated until keys are attached to a lease.
+                Request::LeaseGrant(_) | Request::Txn(_) => self.checker.support.has_leases(),
+                Request::Compact(compact) => compact.revision <= self.checker.model().store.revision(),
+                _ => !request.changes_auth() || !self.checker.lacks("Auth/"),
+            };
+            if is_possible && !self.checker.lacks(request.method()) {
+                return Some(request);
+            }
+            model.apply(ROOT, &request, None).ok()?;
+            request = self.generator.setup(&model)?;
+        }
+        None
+    }
+
+    /// Returns true if the scenario would wait for a service that the server lacks.
+    pub(super) fn cannot_play(&self, scenario: Scenario) -> bool {
+        matches!(scenario, Scenario::Contend)
+            && ["Lock/", "Election/", "Lease/LeaseGrant", "Lease/LeaseRevoke"]
+                .iter()
+                .any(|part| self.checker.lacks(part))
+    }
+}
