@@ -9,6 +9,8 @@ use std::path::Path;
 
 use tempfile::TempDir;
 
+use super::fs::RealLock;
+
 /// Name prefix of all scratch directories.
 const PREFIX: &str = "kelson-scratch-";
 /// A file that stays locked while its directory is in use.
@@ -21,7 +23,7 @@ const UNLOCKED_FILE: &str = "in-use.new";
 pub struct ScratchDir {
     // Dropped before the lock, so that no other process removes the directory concurrently.
     directory: TempDir,
-    _lock: File,
+    _lock: RealLock,
 }
 
 impl ScratchDir {
@@ -47,7 +49,7 @@ impl ScratchDir {
         if lock.try_lock().is_ok() {
             fs::rename(unlocked, directory.path().join(LOCK_FILE))?;
         }
-        Ok(Self { directory, _lock: lock })
+        Ok(Self { directory, _lock: RealLock { file: lock } })
     }
 
     /// Returns the path of the directory.
@@ -65,8 +67,8 @@ fn remove_stale(parent: &Path) {
         if entry.file_name().to_string_lossy().starts_with(PREFIX)
             // Any user could put a FIFO here, and opening it would block forever.
             && fs::symlink_metadata(&lock).is_ok_and(|lock| lock.is_file())
-            && let Ok(lock) = File::open(lock)
-            && lock.try_lock().is_ok()
+            && let Ok(lock) = File::open(lock).map(|file| RealLock { file })
+            && lock.file.try_lock().is_ok()
             && let Err(error) = fs::remove_dir_all(entry.path())
         {
             tracing::debug!(%error, directory = %entry.path().display(), "cannot remove a stale temporary directory");

@@ -25,6 +25,7 @@ use rustix::io::Errno;
 
 pub use read_only::ReadOnlyDisk;
 pub use real::RealDisk;
+pub(crate) use real::RealLock;
 pub use sim::{Faults, SimDisk};
 
 /// The write unit of the page cache and the disk. Writing full pages avoids a read-modify-write

@@ -23,10 +23,10 @@ pub struct RealDisk;
 
 struct RealFile(fs::File);
 
-/// An `flock`, held for as long as the file is open. The kernel releases it when the process dies,
-/// so a stale lock file never blocks startup.
-struct RealLock {
-    file: fs::File,
+/// A file whose `flock` is released on drop. The kernel also releases it when the process dies, so a
+/// stale lock file never blocks startup.
+pub(crate) struct RealLock {
+    pub file: fs::File,
 }
 
 impl Lock for RealLock {}

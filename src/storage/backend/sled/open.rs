@@ -20,7 +20,7 @@ use super::{Db, FANOUT, Quarantine, SledBackend, SledConfig, catch_panic, check_
 use crate::base::{member_scope, os};
 use crate::storage::backend::{Backend, Error, RESERVED};
 use crate::storage::encryption::{Cipher, DataKey};
-use crate::storage::fs::is_transient;
+use crate::storage::fs::{RealLock, is_transient};
 
 /// The open timeout is extended if the process read at least this much during it. The threshold is
 /// above zero because polling `/proc` also counts as reading.
@@ -255,8 +255,9 @@ impl SledBackend {
         fs::create_dir_all(&config.dir).map_err(io_error("create", &config.dir))?;
         check_free_space(&config.dir, 0)?;
         let unfinished = config.dir.join(UNFINISHED);
-        let creation_lock = fs::File::create(&unfinished).map_err(io_error("create", &unfinished))?;
-        creation_lock.lock().map_err(io_error("lock", &unfinished))?;
+        let file = fs::File::create(&unfinished).map_err(io_error("create", &unfinished))?;
+        let creation_lock = RealLock { file };
+        creation_lock.file.lock().map_err(io_error("lock", &unfinished))?;
         fs::create_dir_all(&sled_dir).map_err(io_error("create", &sled_dir))?;
         let key = config.cipher.as_ref().and_then(Cipher::current);
         let mut backend = Self::new(config, generation, key)?;
@@ -341,8 +342,9 @@ fn is_absent(dir: &Path) -> Result<bool, Error> {
 /// thread that is creating the backend.
 fn wait_for_creation(unfinished: &Path) -> Result<(), Error> {
     let Ok(file) = fs::File::open(unfinished) else { return Ok(()) };
+    let probe = RealLock { file };
     for _ in 0..LOCK_ATTEMPTS {
-        if file.try_lock().is_ok() {
+        if probe.file.try_lock().is_ok() {
             return Ok(());
         }
         thread::sleep(LOCK_RETRY_DELAY);

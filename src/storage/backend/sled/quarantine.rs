@@ -18,6 +18,7 @@ use super::manifest::{self, Manifest};
 use super::sync::{io_error, sync_dir};
 use super::{SLED_DIR, sled_dir};
 use crate::storage::backend::Error;
+use crate::storage::fs::RealLock;
 
 pub(super) const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -32,9 +33,10 @@ const LOCK_PROBES: u32 = 20;
 /// delay.
 pub fn is_lock_leaked(dir: &Path) -> bool {
     let Ok(manifest) = manifest::read(dir) else { return false };
-    let Ok(current) = fs::File::open(sled_dir(dir, manifest.generation)) else { return false };
+    let Ok(file) = fs::File::open(sled_dir(dir, manifest.generation)) else { return false };
+    let probe = RealLock { file };
     (0..LOCK_PROBES).all(|_| {
-        let is_held = flock(&current, FlockOperation::NonBlockingLockExclusive).is_err();
+        let is_held = flock(&probe.file, FlockOperation::NonBlockingLockExclusive).is_err();
         if is_held {
             std::thread::sleep(LOCK_RETRY_DELAY);
         }
