@@ -10,7 +10,7 @@ use std::path::Path;
 
 use super::builder::ConfigBuilder;
 use super::flag::Flag;
-use super::mistakes::{characters, protections, variables};
+use super::mistakes::{characters, protections, values, variables};
 use super::text::{excerpt, stray_character};
 use super::{Config, file, flags, gates, help, legacy, suggest};
 
@@ -93,10 +93,10 @@ impl Config {
         let mut builder = ConfigBuilder::default();
         let mut config_file = None;
         let mut deferred = BTreeMap::new();
-        let mut valued = Vec::new();
+        let mut last_values = BTreeMap::new();
         for arg in split_args(args)? {
-            if arg.value.as_ref().is_some_and(|value| !value.is_empty()) {
-                valued.push(arg.name.clone());
+            if let Some(value) = arg.value.clone().filter(|value| !value.is_empty()) {
+                last_values.insert(arg.name.clone(), value);
             }
             match (arg.name.as_str(), arg.value) {
                 ("help" | "h", _) => return Ok(Parsed::Help),
@@ -131,11 +131,12 @@ impl Config {
                 set_from_args(&mut builder, &name, value)?;
             }
             set_from_env(&mut builder, &env)?;
-            protections::check_empty_flags(&mut builder, &valued);
+            protections::check_empty_flags(&mut builder, &last_values);
         }
         legacy::apply(&mut builder).map_err(Error::Invalid)?;
         variables::check(&mut builder, raw_env, config_file.is_some());
         protections::check_dependents(&mut builder);
+        values::correct(&mut builder);
         let given = builder.given().clone();
         let origins = builder.origins().clone();
         let add_origins = |error| with_origins(error, config_file.as_deref(), &origins);

@@ -11,7 +11,6 @@ use std::time::Duration;
 use super::gates::Gate;
 use super::go_parse::{parse_bytes, parse_duration, parse_int, parse_uint, parse_uint_up_to};
 use super::list::{parse_urls, split_list};
-use super::mistakes::values;
 use super::tls::{self, TlsVersion};
 use super::{
     AuditFilter, AuthToken, AutoCompaction, ClusterState, CompactionPauses, Config, DiskReserve, JwtOptions, LogFormat,
@@ -505,7 +504,6 @@ impl ConfigBuilder {
             return Err(self.errors.join("\n"));
         }
         self.derive_defaults();
-        values::correct(&mut self);
         self.config.autopilot_mut().is_replace_dead_after_given = self.is_given("replace-dead-after");
         self.check_urls()?;
         self.check_tls()?;

@@ -9,7 +9,7 @@ use std::path::Path;
 use super::builder::ConfigBuilder;
 use super::flag::{Flag, Kind};
 use super::go_parse::parse_duration;
-use super::mistakes::protections;
+use super::mistakes::{protections, values};
 use super::text::{decode, excerpt, fold_case, stray_character};
 use super::yaml::{self, Node, Scalar, Value};
 use super::{flags, is_secret, legacy};
@@ -129,18 +129,21 @@ fn check_lost_keys(builder: &mut ConfigBuilder, document: &yaml::Document<'_>) {
     if let Some(line) = document.ignored_line {
         builder.warn(format!("ignoring the configuration file from line {line}: only its first YAML document is read"));
     }
-    let mut lines = BTreeMap::new();
-    for [key, _] in document.pairs.iter().filter(|[_, value]| item_text(value).is_some_and(protections::is_enabling)) {
+    let mut lost = BTreeMap::new();
+    for [key, value] in &document.pairs {
         let flag = item_text(key).and_then(|name| flags::find(&fold_case(&excerpt(name))));
-        if let Some(flag) = flag.filter(|flag| flag.is_extension && !builder.is_given(flag.name)) {
-            lines.insert(flag.name, key.line);
+        if let Some(flag) = flag.filter(|flag| flag.is_extension && !builder.is_given(flag.name))
+            && let Some(value) = item_text(value).filter(|value| *value != flag.default)
+            && (protections::is_enabling(value) || protections::switched_by(flag.name).is_none())
+        {
+            lost.insert(flag.name, (key.line, value));
         }
     }
-    for (name, line) in lines {
+    for (name, (line, value)) in lost {
         let mistake = format!("line {line}: the key {name} is misplaced or repeated as empty");
         match protections::switched_by(name) {
-            Some(protection) => protection.require(builder, &mistake, FIX),
-            None => builder.warn_unsafe(format!("{mistake}, so it has no effect: {FIX}")),
+            Some(protection) => protection.handle_hidden(builder, name, value, &mistake, FIX),
+            None => values::take_safe_value(builder, name, &format!("{mistake}: {FIX}")),
         }
     }
 }

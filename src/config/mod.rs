@@ -310,7 +310,7 @@ pub struct Backup {
     pub interval: Duration,
     /// Interval between uploads of newly committed entries.
     pub log_interval: Duration,
-    /// Length of the window for point-in-time restore.
+    /// Length of the window for point-in-time restore. With zero, the member warns and keeps all backups.
     pub retention: Duration,
 }
 

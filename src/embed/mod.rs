@@ -212,9 +212,12 @@ impl Server {
         mut overrides: Overrides,
     ) -> Pin<Box<dyn Future<Output = Result<Self, Error>> + Send>> {
         let is_hosted = !member_scope::is_process_claimed();
-        let config = if is_hosted { config.with_absolute_paths() } else { config };
+        let mut config = if is_hosted { config.with_absolute_paths() } else { config };
         let log = is_hosted.then(crate::logging::host::current).flatten();
         let start = Box::pin(async move {
+            for warning in config.correct_zeros() {
+                tracing::warn!("{warning}");
+            }
             self_heal::withdraw_declared_loss(&config, rejoin::disk())?;
             let mut may_resync = true;
             loop {

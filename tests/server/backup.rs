@@ -241,9 +241,23 @@ async fn new_leader_continues_the_timeline() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn retention_deletes_old_backups_and_keeps_the_newest() {
+async fn zero_retention_keeps_all_backups() {
     let backups = tempfile::tempdir().unwrap();
     let backup = Backup { retention: Duration::ZERO, ..quick(backups.path(), Duration::from_millis(100)) };
+    let cluster = start(1, backup).await;
+    let server = cluster.member(0).server();
+    until("five base backups", async || {
+        kept(server, server.client().put("key", "").await.unwrap()).await;
+        catalogue(backups.path()).timelines[0].bases.len() >= 5
+    })
+    .await;
+    shutdown(cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn retention_deletes_old_backups_and_keeps_the_newest() {
+    let backups = tempfile::tempdir().unwrap();
+    let backup = Backup { retention: Duration::from_nanos(1), ..quick(backups.path(), Duration::from_millis(100)) };
     let cluster = start(1, backup).await;
     let (server, channel) = (cluster.member(0).server(), cluster.member(0).channel());
     let store = server.node().store();

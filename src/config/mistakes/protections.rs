@@ -1,5 +1,9 @@
-//! Rejects configurations that ask for encryption, backups, auditing or self-healing and would run
+//! Reports configurations that ask for encryption, backups, auditing or self-healing and would run
 //! without it. Nothing else would reveal such a mistake before the protection is needed.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::path::Path;
 
 use strsim::osa_distance;
 
@@ -104,6 +108,10 @@ impl Protection {
         self.stem == ENCRYPTION.stem
     }
 
+    pub(super) fn is_backups(&self) -> bool {
+        self.stem == BACKUPS.stem
+    }
+
     fn is_set(&self, builder: &ConfigBuilder) -> bool {
         self.switches.iter().any(|switch| builder.settings().get(switch).is_some_and(|value| !value.is_empty()))
     }
@@ -114,6 +122,33 @@ impl Protection {
         if !self.is_set(builder) {
             builder.reject(format!("{mistake}, so {} would be off: {fix}", self.title));
         }
+    }
+
+    /// Like [`Self::require`], but the member starts, and only `check-config` fails.
+    pub fn warn_if_off(&self, builder: &mut ConfigBuilder, mistake: &str, fix: &str) {
+        if !self.is_set(builder) {
+            builder.warn_unsafe(format!("{mistake}, which leaves {} off: {fix}", self.title));
+        }
+    }
+
+    /// Handles a `value` of the switch `name` that `mistake` hides. Releases started with this.
+    ///
+    /// Encryption is turned on if its key exists, because plaintext on a disk cannot be taken back.
+    /// The other protections stay off, because they act outside the member: a test copy with a hidden
+    /// backup location would expire the backups of its original.
+    pub fn handle_hidden(&self, builder: &mut ConfigBuilder, name: &str, value: &str, mistake: &str, fix: &str) {
+        let has_key = match name {
+            "encryption-key-file" => Path::new(value).is_file() && File::open(value).is_ok(),
+            "encryption-kms" => value.strip_prefix("unix://").is_some_and(|socket| Path::new(socket).exists()),
+            _ => false,
+        };
+        if let Some(flag) = flags::find(name).filter(|_| has_key && !self.is_set(builder))
+            && flag.set(builder, value).is_ok()
+        {
+            builder.mark_given(flag.name);
+            builder.warn_unsafe(format!("{mistake}: {fix}. The member encrypts its data with that key, so keep it"));
+        }
+        self.warn_if_off(builder, mistake, fix);
     }
 }
 
@@ -128,15 +163,21 @@ pub(in crate::config) fn check_ignored_flags(builder: &mut ConfigBuilder, ignore
 }
 
 /// Checks the switches that are empty on the command line, as an unset shell variable leaves them.
-/// `valued` names the flags that had a value in any of their repeats.
-pub(in crate::config) fn check_empty_flags(builder: &mut ConfigBuilder, valued: &[String]) {
+/// `values` has the last value of each flag that was not empty.
+pub(in crate::config) fn check_empty_flags(builder: &mut ConfigBuilder, values: &BTreeMap<String, String>) {
     for protection in &PROTECTIONS {
         for name in protection.switches {
             if !builder.is_given(name) || protection.is_set(builder) {
                 continue;
             }
-            if protection.is_encryption() && valued.iter().any(|flag| flag == name) {
-                protection.require(builder, &format!("--{name} is repeated as empty"), "give it once");
+            if let Some(value) = values.get(*name) {
+                protection.handle_hidden(
+                    builder,
+                    name,
+                    value,
+                    &format!("--{name} is repeated as empty"),
+                    "give it once",
+                );
             } else {
                 builder.warn(format!("--{name} is empty, which leaves {} off", protection.title));
             }

@@ -22,12 +22,26 @@ const DURATIONS: [(&str, Duration); 4] = [
 ];
 /// Sizes, each with the least plausible number of bytes.
 const SIZES: [(&str, u64); 2] = [("memory-limit", 8 << 20), ("disk-reserve-bytes", 1 << 20)];
+/// An audit log size from which the number was meant as bytes.
+const AUDIT_MEGABYTES_IMPLAUSIBLE: u64 = 1_000_000;
 
 impl Config {
     /// Returns the warnings from parsing that make `kelson check-config` fail.
     #[doc(hidden)]
     pub fn unsafe_settings(&self) -> &[String] {
         &self.feature_gates.unsafe_settings
+    }
+
+    /// Replaces the zeros that would delete data, in a configuration that a program has built. Returns
+    /// the warnings to log.
+    pub(crate) fn correct_zeros(&mut self) -> Vec<String> {
+        let mut builder = ConfigBuilder::default();
+        builder.config.backup = self.backup.clone();
+        builder.config.audit_log = self.audit_log.clone();
+        correct_zeros(&mut builder);
+        self.backup = builder.config.backup;
+        self.audit_log = builder.config.audit_log;
+        builder.config.feature_gates.unsafe_settings
     }
 }
 
@@ -53,6 +67,12 @@ fn correct_missing_units(builder: &mut ConfigBuilder) {
         if let Some(bytes) = bytes.filter(|bytes| (1..least).contains(bytes)) {
             take_safe_value(builder, name, &format!("--{name} is {bytes} bytes; add a unit such as MiB or GiB"));
         }
+    }
+    let megabytes = builder.settings().get("audit-log-maxsize").and_then(|text| parse_uint(text).ok());
+    if let Some(megabytes) = megabytes.filter(|&megabytes| megabytes >= AUDIT_MEGABYTES_IMPLAUSIBLE) {
+        builder.warn_unsafe(format!(
+            "--audit-log-maxsize is {megabytes} MiB, so the audit log may fill its disk; add a unit such as B or MiB"
+        ));
     }
 }
 
@@ -81,7 +101,7 @@ fn correct_audit_filter(builder: &mut ConfigBuilder) {
 }
 
 /// Sets the flag `name` to the value that loses nothing, whatever the operator meant.
-fn take_safe_value(builder: &mut ConfigBuilder, name: &str, mistake: &str) {
+pub(in crate::config) fn take_safe_value(builder: &mut ConfigBuilder, name: &str, mistake: &str) {
     let flag = flags::find(name).expect("the flag is in the table");
     let (value, effect) = match name {
         "backup-retention" => (FOREVER, "keeps all backups"),
@@ -89,7 +109,10 @@ fn take_safe_value(builder: &mut ConfigBuilder, name: &str, mistake: &str) {
         "audit-log-filter" => ("", "ignores the filter"),
         _ => (flag.default, "uses the default"),
     };
-    flag.set(builder, value).expect("the safe value is valid");
+    // A flag that was never set has its default already.
+    if value != flag.default || builder.settings().contains_key(name) {
+        flag.set(builder, value).expect("the safe value is valid");
+    }
     builder.warn_unsafe(format!("{mistake}. Until then, the member {effect}"));
 }
 
@@ -108,7 +131,9 @@ fn check_directories(builder: &mut ConfigBuilder) {
     else {
         return;
     };
-    if [&config.data_dir, &config.wal_dir].into_iter().flatten().any(|dir| is_inside(backups, dir)) {
+    let given_dir = config.data_dir.clone().filter(|_| builder.is_given("data-dir"));
+    let data_dir = given_dir.or_else(|| Some(format!("{}.etcd", config.name).into()));
+    if [&data_dir, &config.wal_dir].into_iter().flatten().any(|dir| is_inside(backups, dir)) {
         builder.warn(
             "the backup directory is inside the data directory or the WAL directory, and would be lost with it; \
              put --backup-dir on another disk"

@@ -52,6 +52,15 @@ impl Variable {
         Some((protection, flags::find(switch)?))
     }
 
+    fn report(&self, builder: &mut ConfigBuilder, protection: &Protection, mistake: &str, fix: &str) {
+        // Backup scripts often share the member's environment file, and have names such as `ETCD_BACKUP_DIR`.
+        if self.is_shared && protection.is_backups() {
+            protection.warn_if_off(builder, mistake, fix);
+        } else {
+            protection.require(builder, mistake, fix);
+        }
+    }
+
     fn mistake(&self) -> String {
         let name = excerpt(&self.name);
         match stray_character(&self.name) {
@@ -69,11 +78,16 @@ pub(in crate::config) fn check(builder: &mut ConfigBuilder, env: &[(OsString, Os
         match variable.protection() {
             Some((protection, flag)) if has_file && (!is_known || variable.sets(flag)) => {
                 let mistake = format!("{} is ignored with a configuration file", excerpt(&variable.name));
-                protection.require(builder, &mistake, &format!("set {} in the file", flag.name));
+                variable.report(builder, protection, &mistake, &format!("set {} in the file", flag.name));
             }
             _ if has_file || is_known => {}
             Some((protection, flag)) => {
-                protection.require(builder, &variable.mistake(), &format!("use {}, or unset it", flag.env_var()));
+                variable.report(
+                    builder,
+                    protection,
+                    &variable.mistake(),
+                    &format!("use {}, or unset it", flag.env_var()),
+                );
             }
             None => check_other(builder, &variable),
         }

@@ -103,7 +103,7 @@ async fn a_new_history_neither_deletes_nor_silently_hides_an_idle_one() {
     kept(&source, source.client().put("key", "").await.unwrap()).await;
     end(source).await;
     let before = objects(backups.path());
-    let hasty = Backup { retention: Duration::ZERO, ..quick(backups.path(), NEVER_AGAIN) };
+    let hasty = Backup { retention: Duration::from_nanos(1), ..quick(backups.path(), NEVER_AGAIN) };
     let empty = Server::start(config(hasty)).await.unwrap();
     kept(&empty, 1).await;
     end(empty).await;

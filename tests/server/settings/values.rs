@@ -80,6 +80,7 @@ fn other_implausible_values_take_the_default() {
         }
     }
     assert_eq!(from_file("audit-log: a\naudit-log-maxsize: 0").audit_log.files, 0);
+    assert_eq!(from_file("audit-log: a\naudit-log-maxsize: 104857600").unsafe_settings().len(), 1);
 }
 
 #[test]
@@ -105,21 +106,44 @@ fn misplaced_backup_directory_is_reported() {
 }
 
 #[test]
-fn hidden_protection_is_rejected() {
+fn hidden_key_encrypts_and_fails_the_check() {
+    let shell = Shell::new();
+    let keys = shell.0.path().join("keys");
+    let line = format!("encryption-key-file: {}", keys.display());
+    for config in [
+        from_file(&format!("name: a\n---\n{line}")),
+        from_file(&format!("{line}\nencryption-key-file:")),
+        parse(&[format!("--encryption-key-file={}", keys.display()), "--encryption-key-file=".into()], &[]),
+    ] {
+        assert_eq!(config.encryption.key_file.as_ref(), Some(&keys));
+        assert_eq!(config.unsafe_settings().len(), 1);
+    }
+}
+
+#[test]
+fn other_hidden_protections_stay_off_and_fail_the_check() {
     let shell = Shell::new();
     for content in [
-        "name: a\n---\nencryption-key-file: keys",
+        "name: a\n---\nencryption-key-file: missing",
         "---\n---\nbackup-dir: b",
-        "encryption-key-file: keys\nencryption-key-file:",
         "Audit-Log: a\naudit-log: ''",
         "self-heal: true\n<<: {self-heal: null}",
     ] {
+        assert_eq!(from_file(content).unsafe_settings().len(), 1);
         shell.write("f", content);
-        shell.rejects("check-config --config-file=f", "would be off");
+        shell.rejects("check-config --config-file=f", "which leaves");
     }
-    shell.rejects("check-config --encryption-key-file=keys --encryption-key-file=", "would be off");
+    assert_eq!(parse(&[], &[("ETCD_BACKUP_DIR".into(), "b".into())]).backup.dir, None);
+    shell.rejects("ETCD_BACKUP_DIRECTORY=b check-config", "leaves backups off");
     assert!(shell.run("check-config --backup-dir=").unwrap().contains("leaves backups off"));
-    assert_eq!(from_file("backup-dir: b\n---\nbackup-retention: 90d").unsafe_settings().len(), 1);
+}
+
+#[test]
+fn hidden_retention_deletes_nothing() {
+    let config = from_file("backup-dir: b\n---\nbackup-retention: 90d\naudit-log-maxbackup: 0\nleader-priority: 2");
+    assert!(config.backup.retention >= Duration::from_hours(90 * 24));
+    assert_eq!(config.audit_log.files, 0);
+    assert_eq!(config.unsafe_settings().len(), 3);
     assert_eq!(from_file("name: a\nbackup-dir:\nbackup-dir: b\n---\nname: [").name, "a");
 }
 
@@ -139,7 +163,7 @@ fn variables_that_would_only_tune_a_protection_are_accepted() {
     ] {
         assert!(shell.run(&format!("{name}=100 check-config")).unwrap().contains("unrecognized"), "{name}");
     }
-    for name in ["ETCD_BACKUP_DIRECTORY", "ETCD_SELF_HEALING_ENABLED", "KELSON_BACKUP_S3_BUCKET"] {
+    for name in ["ETCD_SELF_HEALING_ENABLED", "KELSON_BACKUP_S3_BUCKET"] {
         shell.rejects(&format!("{name}=1 check-config"), "would be off");
     }
 }
