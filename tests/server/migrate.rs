@@ -868,8 +868,8 @@ async fn verify_reports_corrupt_files_and_diverged_members() {
     let other = Member::start(KELSON, &second, None).await;
     let both = format!("{},{}", member.url, other.url);
     let compare = ["verify", "--endpoints", &both];
-    let report = String::from_utf8(run(KELSON, &compare).stdout).unwrap();
-    assert!(report.contains("all hashes match\n") && report.contains("separate clusters"), "{report}");
+    let report = text(KELSON, &compare);
+    assert!(report.ends_with("all hashes match\n") && report.contains("separate clusters"), "{report}");
     client.put("/more/three", b"3", 0).await;
     other.client().await.put("/more/three", b"4", 0).await;
     let output = run(KELSON, &compare);

@@ -1,12 +1,13 @@
 //! `kelson verify`: checks the integrity of a stopped member's data directory, or compares the
 //! hashes of running members.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
 use kelson::internal::offline::verify::{Finding, verify};
 use kelson::proto::etcdserverpb as pb;
+use pb::cluster_client::ClusterClient;
 use pb::maintenance_client::MaintenanceClient;
 use serde_json::{Value, json};
 use tonic::Code;
@@ -92,24 +93,45 @@ fn verify_members(matches: &Matches, endpoints: &str) -> Result<Report, CommandE
     if hashes.iter().map(ids).collect::<BTreeSet<_>>().len() < hashes.len() {
         eprintln!("warning: some endpoints have the same member ID, so a member may have been compared with itself");
     }
-    let cluster_ids: BTreeSet<_> = hashes.iter().filter_map(ids).map(|(cluster, _)| format!("{cluster:x}")).collect();
-    let cluster_ids = Vec::from_iter(cluster_ids);
-    let hashes_match = hashes.iter().all(|response| response.hash == hashes[0].hash);
-    text += if hashes_match {
-        "all hashes match\n"
-    } else {
-        "DIFFERENT: at least one member has corrupt data, or the cluster is split\n"
-    };
+    let clusters = hashes.iter().zip(&sources).filter_map(|(hash, source)| Some((hash.header?.cluster_id, source)));
+    let clusters: BTreeMap<_, _> = clusters.collect();
+    let cluster_ids: Vec<_> = clusters.keys().map(|id| format!("{id:x}")).collect();
+    let is_split = runtime.block_on(is_split(&Vec::from_iter(clusters.into_values())))?;
     if cluster_ids.len() > 1 {
         text += &format!(
-            "DIFFERENT: the endpoints belong to separate clusters, with the cluster IDs {}. If they should be one \
+            "{}: the endpoints belong to separate clusters, with the cluster IDs {}. If they should be one \
              cluster, restore each member with the same --initial-cluster\n",
+            if is_split { "DIFFERENT" } else { "warning" },
             cluster_ids.join(", ")
         );
     }
-    let is_ok = hashes_match && cluster_ids.len() <= 1;
+    let hashes_match = hashes.iter().all(|response| response.hash == hashes[0].hash);
+    if !hashes_match {
+        text += "DIFFERENT: at least one member has corrupt data, or the cluster is split\n";
+    } else if !is_split {
+        text += "all hashes match\n";
+    }
+    let is_ok = hashes_match && !is_split;
     let json = json!({ "ok": is_ok, "revision": revision, "members": members, "cluster_ids": cluster_ids });
     Ok(Report { is_ok, text, json })
+}
+
+/// Returns true if `clusters`, which has one endpoint of each, are more than an original and its copy.
+async fn is_split(clusters: &[&Source]) -> Result<bool, String> {
+    let [one, other] = clusters else { return Ok(clusters.len() > 2) };
+    let one = fetch_peer_urls(one).await?;
+    let other = fetch_peer_urls(other).await?;
+    // One cluster counts on a member that serves the other. Equal lists arise from default URLs.
+    Ok(one != other && !one.is_disjoint(&other))
+}
+
+/// Returns the peer URLs of all members of an endpoint's cluster.
+async fn fetch_peer_urls(source: &Source) -> Result<BTreeSet<String>, String> {
+    let session = source.log_in().await?;
+    let request = session.request(pb::MemberListRequest::default());
+    let list = ClusterClient::new(session.channel.clone()).member_list(request).await;
+    let members = list.map_err(|status| source.describe_error(&status))?.into_inner().members;
+    Ok(members.into_iter().flat_map(|member| member.peer_ur_ls).collect())
 }
 
 /// Returns a common revision and each member's hash at it, all with the same compaction revision.
