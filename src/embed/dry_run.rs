@@ -1,5 +1,5 @@
-//! A start without its effects, for `kelson check-config`. It runs `preflight`, and then asks the file
-//! system whether each file and socket of the member could be created.
+//! A start without its effects, for `kelson check-config`. It runs `preflight` and the read-only phase
+//! of recovery, and asks the file system whether each file and socket could be created.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,14 +11,18 @@ use rustix::fs::{Access, access};
 use super::{Error, Server, listeners, preflight};
 use crate::base::clock::Clock;
 use crate::base::os;
-use crate::bootstrap::etcd_import;
+use crate::bootstrap::{self, etcd_import, identity, recover};
 use crate::config::{Address, Config, LogOutput};
 use crate::logging;
-use crate::storage::fs::parent_of;
+use crate::storage::data_dir;
+use crate::storage::fs::{RealDisk, parent_of};
 use crate::tls::Transports;
 
+const NOT_A_FILE: &str = "expected a file, not a directory";
+const NOT_A_SOCKET: &str = "the file exists and is not a socket";
+
 impl Server {
-    /// Fails where a start would, short of writing, using the network or reading the stored records.
+    /// Fails where a start would, short of writing or using the network.
     /// The member may be running. Blocks.
     ///
     /// # Errors
@@ -29,13 +33,16 @@ impl Server {
         check_directories(&config)?;
         check_logs(&config)?;
         let needs_import = match etcd_import::needs_import(&config) {
-            Err(error) if preflight::is_repairable(&config, &error) => false,
+            Err(error) if peers_may_repair(&config, &error) => false,
             needs_import => needs_import?,
         };
-        preflight::check(&mut config, needs_import, &clock)?;
+        let checked = preflight::check(&mut config, needs_import, &clock)?;
         if needs_import {
             etcd_import::check_settings(&config)?;
+        } else if !checked.is_first_start {
+            check_member(&config)?;
         }
+        check_kms_socket(&config)?;
         check_listeners(&config)?;
         // Without a data directory, generated certificates stay in memory.
         Transports::open(&Config { data_dir: None, ..config }, &clock)?;
@@ -43,11 +50,36 @@ impl Server {
     }
 }
 
+fn check_member(config: &Config) -> Result<(), bootstrap::Error> {
+    let Some(dir) = &config.data_dir else { return Ok(()) };
+    data_dir::check_wal_writable(&RealDisk, dir, config.wal_dir.as_deref())?;
+    match recover::dry_run::check(config, dir) {
+        Err(error) if peers_may_repair(config, &error) => Ok(()),
+        result => result,
+    }
+}
+
+fn peers_may_repair(config: &Config, error: &bootstrap::Error) -> bool {
+    // A member fetches a lost state without any flag.
+    let is_allowed = matches!(error, bootstrap::Error::StateLost { .. }) || preflight::is_repairable(config, error);
+    is_allowed && identity::other_peer_urls(config).next().is_some()
+}
+
+fn check_kms_socket(config: &Config) -> io::Result<()> {
+    // An abstract socket has no file.
+    let socket = config.encryption.kms.strip_prefix("unix://").filter(|path| !path.starts_with("/@"));
+    socket.map_or(Ok(()), |path| check_path("--encryption-kms", Path::new(path), can_connect))
+}
+
 fn check_directories(config: &Config) -> io::Result<()> {
     if let Some(dir) = &config.data_dir {
         // An existing member needs to write only inside `member/`.
         let member = dir.join("member");
         check_path("--data-dir", if member.exists() { &member } else { dir }, can_create_directory)?;
+        // A member starts without this, but cannot flush.
+        if member.exists() {
+            check_path("--data-dir", &data_dir::data_files_path(dir), can_create_directory)?;
+        }
     }
     for (flag, dir) in [
         ("--wal-dir", config.wal_dir.as_deref()),
@@ -71,7 +103,8 @@ fn check_logs(config: &Config) -> io::Result<()> {
         }
     }
     match &config.audit_log.path {
-        Some(path) if path != Path::new("-") && !is_in_new_directory(config, path) => {
+        Some(path) if is_new_directory(config, path) => check_path("--audit-log", path, |_| Err(NOT_A_FILE.into())),
+        Some(path) if path != Path::new("-") && !is_new_directory(config, parent_of(path)) => {
             check_path("--audit-log", path, can_write_file)
         }
         Some(_) | None => Ok(()),
@@ -90,7 +123,7 @@ fn check_listeners(config: &Config) -> Result<(), Error> {
                 }
                 bound.push(address);
             }
-            Address::Unix(path) if is_in_new_directory(config, &path) => {}
+            Address::Unix(path) if is_new_directory(config, parent_of(&path)) => {}
             Address::Unix(path) => check_path("listen on", &path, can_create_socket)?,
         }
     }
@@ -101,11 +134,12 @@ fn overlap(one: SocketAddr, other: SocketAddr) -> bool {
     one == other || one.port() == other.port() && (one.ip().is_unspecified() || other.ip().is_unspecified())
 }
 
-/// Returns true if a first start creates the directory of `path`, as part of its own directories.
-fn is_in_new_directory(config: &Config, path: &Path) -> bool {
-    let Ok(parent) = absolute(parent_of(path)) else { return false };
-    let mut created = [&config.data_dir, &config.wal_dir].into_iter().flatten().flat_map(absolute);
-    !parent.exists() && created.any(|dir| dir.starts_with(&parent))
+/// Returns true if a first start creates `path`, as part of its own directories.
+fn is_new_directory(config: &Config, path: &Path) -> bool {
+    let Ok(path) = absolute(path) else { return false };
+    let member = config.data_dir.as_ref().map(|dir| dir.join("member"));
+    let mut created = [&member, &config.wal_dir].into_iter().flatten().flat_map(absolute);
+    !path.exists() && created.any(|dir| dir.starts_with(&path))
 }
 
 fn check_path(subject: &str, path: &Path, check: fn(&Path) -> Result<(), String>) -> io::Result<()> {
@@ -123,15 +157,26 @@ fn can_create_directory(path: &Path) -> Result<(), String> {
 
 fn can_write_file(path: &Path) -> Result<(), String> {
     if path.is_dir() || path.as_os_str().as_encoded_bytes().ends_with(b"/") {
-        return Err("expected a file, not a directory".into());
+        return Err(NOT_A_FILE.into());
     }
-    if path.exists() { has_access(path, Access::WRITE_OK) } else { can_create_entry(path) }
+    if path.exists() {
+        return has_access(path, Access::WRITE_OK);
+    }
+    // Opening a dangling link creates its target.
+    can_create_entry(&path.read_link().map_or_else(|_| path.to_owned(), |target| parent_of(path).join(target)))
+}
+
+fn can_connect(path: &Path) -> Result<(), String> {
+    if !path.metadata().map_err(|error| error.to_string())?.file_type().is_socket() {
+        return Err(NOT_A_SOCKET.into());
+    }
+    has_access(path, Access::WRITE_OK)
 }
 
 fn can_create_socket(path: &Path) -> Result<(), String> {
     os::net::path_address(path).map_err(|error| error.to_string())?;
     if path.symlink_metadata().is_ok_and(|file| !file.file_type().is_socket()) {
-        return Err("the file exists and is not a socket".into());
+        return Err(NOT_A_SOCKET.into());
     }
     can_create_entry(path)
 }

@@ -8,6 +8,7 @@
 //! A crash during snapshot installation leaves a manifest that is ahead of the WAL. This is not
 //! corruption: openraft purges the rest of the old WAL.
 
+pub(crate) mod dry_run;
 mod span;
 mod survey;
 #[cfg(test)]

@@ -75,7 +75,7 @@ pub use self::filling::{
 pub use self::keys::check_keys;
 pub use self::leftovers::list_leftovers;
 pub use self::lifecycle::{Lifecycle, Stage};
-pub use self::survey::{Contents, classify, is_restoring};
+pub use self::survey::{Contents, check_wal_writable, classify, is_restoring};
 pub use self::takeover::Takeover;
 pub use self::volumes::Volumes;
 
@@ -181,6 +181,18 @@ impl DataDir {
     /// or created, so the file system may be read-only.
     pub fn open_read_only(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
         Self::open_for(Purpose::Read, disk, data_dir, wal_dir)
+    }
+
+    /// Like [`DataDir::open_read_only`], but a member may start while the caller reads.
+    pub fn open_without_locks(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
+        let mut dir = Self::open_read_only(disk, data_dir, wal_dir)?;
+        dir.locks = Locks::new(true);
+        Ok(dir)
+    }
+
+    /// Returns true if a process has locked `data_dir` in order to write to it.
+    pub fn is_in_use(disk: &dyn Disk, data_dir: &Path) -> bool {
+        [MEMBER, LOCK].iter().any(|name| matches!(disk.lock_shared(&data_dir.join(name)), Ok(None)))
     }
 
     /// Like [`DataDir::open_read_only`], but the WAL, `version` and `identity` may be missing or

@@ -57,6 +57,14 @@ pub fn classify(disk: &dyn Disk, data_dir: &Path, wal_dir: Option<&Path>) -> Res
     Survey::scan(disk, &Paths::new(data_dir, wal_dir))?.classify(Purpose::Start)
 }
 
+/// Checks that a start could write to the WAL, without locking or changing it.
+///
+/// # Errors
+/// Returns [`Error::NotWritable`] if it could not.
+pub fn check_wal_writable(disk: &dyn Disk, data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), Error> {
+    Survey::scan(disk, &Paths::new(data_dir, wal_dir))?.check_writable()
+}
+
 /// Returns true if a restore started by [`super::begin_restore`] has not finished.
 pub fn is_restoring(disk: &dyn Disk, data_dir: &Path) -> Result<bool, Error> {
     Survey::scan(disk, &Paths::new(data_dir, None))?.is_restoring()

@@ -146,10 +146,14 @@ impl KeyProviders {
         Err(last_error.unwrap_or_else(|| Error::Missing { what: "KMS key", id, there: self.describe() }))
     }
 
+    /// Returns true if any provider is a KMS.
+    pub fn has_kms(&self) -> bool {
+        self.0.iter().any(|provider| matches!(provider, KeyProvider::Kms(_)))
+    }
+
     /// Checks that `wrapped` can be unwrapped, unless only a call to a KMS could tell.
     pub(super) fn check_offline(&self, wrapped: &WrappedKey) -> Result<(), Error> {
-        let has_kms = self.0.iter().any(|provider| matches!(provider, KeyProvider::Kms(_)));
-        if has_kms && wrapped.keeper() != Kind::File { Ok(()) } else { self.unwrap(wrapped).map(drop) }
+        if self.has_kms() && wrapped.keeper() != Kind::File { Ok(()) } else { self.unwrap(wrapped).map(drop) }
     }
 
     fn describe(&self) -> String {

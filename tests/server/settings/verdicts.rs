@@ -17,7 +17,23 @@ async fn check_config_fails_where_a_start_does() {
     shell.write("s.db", fs::read(format!("{FIXTURES}/etcd-3.7.3.snapshot")).unwrap());
     shell.run("snapshot restore s.db --data-dir=encrypted --encryption-key-file=keys").unwrap();
     shell.run("snapshot restore s.db --data-dir=plain").unwrap();
+    for (name, files) in [("bad-wal", "log"), ("bad-state", "state/data")] {
+        shell.run(&format!("snapshot restore s.db --data-dir={name}")).unwrap();
+        for file in fs::read_dir(root.join(name).join("member").join(files)).unwrap() {
+            let path = file.unwrap().path();
+            if path.extension().is_some_and(|extension| extension == "log" || extension == "data") {
+                fs::write(path, vec![7; 1 << 16]).unwrap();
+            }
+        }
+    }
+    std::os::unix::fs::symlink("missing/file", root.join("dangling")).unwrap();
     let cases = [
+        ("--data-dir=bad-wal", "bad-wal/member/log"),
+        ("--data-dir=bad-wal --resync-from-peers", "bad-wal/member/log"),
+        ("--data-dir=bad-state", "no intact state"),
+        ("--encryption-kms=unix:///missing.sock", "missing.sock"),
+        ("--audit-log=dangling", "--audit-log"),
+        ("--data-dir=new --audit-log=new", "--audit-log"),
         ("--backup-url=bucket/prod", "not a valid URL"),
         ("--backup-url=gcs://b", "gcs://b"),
         ("--backup-url=s3://b", "AWS_SECRET_ACCESS_KEY"),
@@ -46,6 +62,8 @@ async fn check_config_fails_where_a_start_does() {
     shell.rejects("check-config --backup-dir=keys", "is not a directory");
     shell.rejects("check-config --listen-metrics-urls=http://0.0.0.0:2380", "the same port");
     shell.run("check-config --data-dir=encrypted --encryption-key-file=keys").unwrap();
+    let peers = "--initial-cluster=default=http://localhost:2380,b=http://127.0.0.1:1";
+    shell.run(&format!("check-config --data-dir=bad-state {peers}")).unwrap();
     shell.run("check-config --auto-tls --audit-log=default.etcd/audit --backup-dir=b").unwrap();
     assert!(!root.join("default.etcd").exists() && !root.join("b").exists());
 }
@@ -55,8 +73,9 @@ async fn members_restored_without_their_cluster_are_reported() {
     let shell = Shell::new();
     let mut members = start_three(shell.0.path()).await;
     shell.run(&format!("snapshot save s.db --endpoints={}", members[0].client_url)).unwrap();
-    members.iter_mut().for_each(Member::kill);
-    for member in &mut members[..2] {
+    let endpoints = members.iter().map(|member| member.client_url.as_str()).collect::<Vec<_>>().join(",");
+    for member in &mut members {
+        member.kill();
         fs::remove_dir_all(&member.data).unwrap();
         let Member { name, peer_url, data, .. } = &*member;
         let data = data.display();
@@ -69,11 +88,9 @@ async fn members_restored_without_their_cluster_are_reported() {
         member.ready().await;
         let member = &*member;
         until("the warning", async || member.log().contains("although --initial-cluster lists others")).await;
+        shell.rejects(&format!("verify --endpoints={endpoints}"), "DIFFERENT: the endpoints belong to separate");
     }
-    for command in ["verify", "explain --time=10ms"] {
-        let line = format!("{command} --endpoints={},{}", members[0].client_url, members[1].client_url);
-        shell.rejects(&line, "separate clusters");
-    }
+    shell.rejects(&format!("explain --time=10ms --endpoints={endpoints}"), "separate clusters");
 }
 
 #[tokio::test]
