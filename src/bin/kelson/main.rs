@@ -15,6 +15,7 @@ cfg_if::cfg_if! {
         mod etcdctl;
         mod etcdutl;
         mod process;
+        mod progress;
         mod snapshot;
         mod table;
         mod terminal;

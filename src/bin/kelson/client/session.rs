@@ -23,7 +23,7 @@ use tonic::{Request, Status};
 
 use crate::args::{Flag, Matches, option, switch};
 use crate::client::dial::Remote;
-use crate::process::progress::Progress;
+use crate::progress::Progress;
 
 /// The connection flags. `--endpoints` must stay first.
 pub const FLAGS: &[Flag] = &[

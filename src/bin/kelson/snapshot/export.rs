@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use crate::args::{Command, CommandError, Flag, Matches, exit, option, switch};
 use crate::common::{KEY_FILE, KMS, plural, warn_about_reused_revisions};
-use crate::process::progress::Progress;
+use crate::progress::Progress;
 
 /// The `export` command group.
 pub const GROUP: Command = Command {

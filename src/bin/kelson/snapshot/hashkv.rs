@@ -12,7 +12,7 @@ use super::output::{self, Item};
 use super::status::{SKIP_HASH_CHECK, open_with_trailer};
 use crate::args::{Command, CommandError, Flag, Matches, exit, option};
 use crate::common::{KEY_FILE, KMS, encryption};
-use crate::process::progress::Progress;
+use crate::progress::Progress;
 
 /// The `hashkv` command.
 pub const COMMAND: Command = Command {

@@ -3,6 +3,7 @@
 //!
 //! Each command has a submodule. Restore and export are implemented in the library.
 
+pub mod backups;
 pub mod export;
 pub mod hashkv;
 pub mod output;

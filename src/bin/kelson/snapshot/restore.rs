@@ -11,11 +11,11 @@ use kelson::internal::backup::read::Workspace;
 use kelson::internal::bootstrap::replayed_restore;
 use kelson::restore::{self, Restored, Source};
 
+use super::backups::replay;
 use crate::args::{Command, CommandError, Flag, Matches, exit, option, switch};
-use crate::cmd::backup::replay;
 use crate::common::{KEY_FILE, KMS, plural, warn_about_reused_revisions};
 use crate::process::memory_tuning;
-use crate::process::progress::Progress;
+use crate::progress::Progress;
 
 /// The `restore` command.
 pub const COMMAND: Command = Command {

@@ -13,7 +13,7 @@ use kelson::proto::Fields;
 use super::output::{self, Item};
 use crate::args::{Command, CommandError, Flag, Matches, exit, switch};
 use crate::common::{KEY_FILE, KMS, encryption};
-use crate::process::progress::Progress;
+use crate::progress::Progress;
 
 /// The `status` command.
 pub const COMMAND: Command = Command {

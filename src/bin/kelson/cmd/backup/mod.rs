@@ -3,7 +3,6 @@
 //! This module handles arguments and output. The library's `backup` module does the work.
 
 mod drill;
-mod reading;
 
 use std::fmt::Write;
 use std::path::Path;
@@ -17,9 +16,9 @@ use kelson::internal::backup::verify::{Report, find_gaps, verify};
 use kelson::internal::storage::fs::parent_of;
 use serde_json::{Value, json};
 
-pub use self::reading::{open_location, replay};
 use crate::args::{Command, CommandError, Flag, Matches, exit, option};
 use crate::common::{KEY_FILE, KMS, WRITE_OUT, encryption, is_json, json_line};
+use crate::snapshot::backups::{open_location, replay};
 use crate::snapshot::plaintext::{self, OutputMode};
 use crate::snapshot::restore;
 

@@ -12,7 +12,7 @@ use kelson::internal::backup::store::BackupStore;
 use parking_lot::Mutex;
 
 use crate::args::print_stderr;
-use crate::process::progress::Progress;
+use crate::progress::Progress;
 
 /// Opens the backups at `from`. Blocks.
 pub fn open_location(from: &str, encryption: &Encryption) -> Result<(Arc<dyn BackupStore>, Catalog), String> {
