@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::store::{BackupStore, LocalFile, ObjectInfo};
+use super::store::{BackupStore, ObjectInfo};
 use crate::proto::keys::WrappedKey;
 use crate::storage::encryption::{self, Cipher};
 use crate::storage::fs::{Disk, RealDisk, compressed, encrypted};
@@ -116,12 +116,6 @@ impl BackupStore for EncryptedStore {
 
     fn local_path(&self, name: &str) -> Option<PathBuf> {
         self.inner.local_path(name).filter(|_| !self.is_current_key_required)
-    }
-
-    fn fetch(&self, name: &str) -> io::Result<LocalFile> {
-        let file = self.inner.fetch(name)?;
-        self.admit(|| encrypted::key_of_file(&RealDisk, &file.path))?;
-        Ok(file)
     }
 
     fn put(&self, name: &str, bytes: &[u8]) -> io::Result<()> {

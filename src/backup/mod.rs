@@ -9,7 +9,7 @@
 //! does not wait for backups: if entries are purged before their upload, a new base backup closes
 //! the gap.
 //!
-//! The server spawns [`run`]. The `backup` commands use [`open`] and [`write_snapshot`].
+//! The server spawns [`run`]. The `backup` commands use [`open_with`] and [`restore`].
 
 #[cfg_attr(not(feature = "full"), path = "bucket/absent.rs")]
 mod bucket;
@@ -41,10 +41,9 @@ use parking_lot::Mutex;
 
 use crate::config::{Backup, Config, DiskReserve, Encryption};
 use crate::storage::encryption::Cipher;
-use crate::storage::fs::Disk;
-use catalog::{Catalog, RestorePoint, parse_timeline};
+use catalog::{Catalog, parse_timeline};
 use read::{OnRetry, RETRY_TIMEOUT, RetryingStore};
-use restore::{RestoredState, restore_to};
+use restore::RestoredState;
 use store::{BackupStore, DirectoryStore};
 
 pub use encrypted::EncryptedStore;
@@ -138,41 +137,6 @@ fn may_supersede(name: &str, readable: &Catalog) -> bool {
     let Some((cluster, started)) = parse_timeline(name) else { return false };
     let mut others = readable.timelines.iter().filter_map(|timeline| parse_timeline(&timeline.name));
     readable.timelines.is_empty() || others.any(|(other, other_started)| other == cluster && other_started < started)
-}
-
-/// Writes the state as of `at`, a revision or a timestamp, to a snapshot file. Defaults to the
-/// latest state. If keys are configured, the file is encrypted like a member's snapshot.
-///
-/// # Errors
-/// Fails if `at` is invalid, the required backups are missing or corrupt, or the file cannot be
-/// written.
-pub fn write_snapshot(
-    from: &str,
-    at: Option<&str>,
-    encryption: &Encryption,
-    to: &Path,
-) -> Result<RestoredState, String> {
-    let disk = crate::storage::fs::encrypted::disk_for(encryption).map_err(|error| error.to_string())?;
-    write_snapshot_on(from, at, encryption, &disk, to)
-}
-
-/// Like [`write_snapshot`], but writes through `disk`. `encryption` is used only to read the
-/// backups.
-///
-/// # Errors
-/// See [`write_snapshot`].
-pub fn write_snapshot_on(
-    from: &str,
-    at: Option<&str>,
-    encryption: &Encryption,
-    disk: &Arc<dyn Disk>,
-    to: &Path,
-) -> Result<RestoredState, String> {
-    let at = at.map_or(Ok(RestorePoint::Newest), parse_at).map_err(|reason| format!("--at: {reason}"))?;
-    let (store, catalog) = open(from, encryption)?;
-    let restored = restore_to(&*store, &catalog, at).map_err(|reason| format!("{from}: {reason}"))?;
-    restored.state.write(disk, to).map_err(|error| error.to_string())?;
-    Ok(restored)
 }
 
 impl fmt::Display for RestoredState {

@@ -183,7 +183,7 @@ fn find_warnings(catalog: &Catalog, restored: &RestoredState, target: RestorePoi
     catalog.timelines.iter().filter_map(warning).collect()
 }
 
-/// The two base backups that [`compare`] examined.
+/// The two base backups that [`restore_and_compare`] examined.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ComparedBases {
     /// The older base backup.
@@ -195,19 +195,11 @@ pub struct ComparedBases {
     pub obstacle: Option<String>,
 }
 
-/// Rebuilds the newest base backup from the previous one and the entries in between, and compares
-/// the result with the stored copy. Returns `None` if the timeline has only one base backup.
+/// Rebuilds the newest state. If there are two base backups, also rebuilds the newer one from the older
+/// one and the entries in between, and compares the result with the stored copy.
 ///
 /// # Errors
-/// Fails if the states differ, or if the newest base backup is corrupt.
-pub fn compare(store: &dyn BackupStore, catalog: &Catalog) -> Result<Option<ComparedBases>, String> {
-    Ok(compare_in(store, catalog, &default_workspace(catalog))?.map(|(compared, _)| compared))
-}
-
-/// Rebuilds the newest state and also does the work of [`compare`], with one read of each object.
-///
-/// # Errors
-/// See [`compare`] and [`restore_in`].
+/// Fails like [`restore_in`], if the states differ, or if the newest base backup is corrupt.
 pub fn restore_and_compare(
     store: &dyn BackupStore,
     catalog: &Catalog,
@@ -218,7 +210,7 @@ pub fn restore_and_compare(
     Ok((restored.map_err(|failure| failure.to_string())?, compared))
 }
 
-/// Like [`compare`], but also returns the newest base backup.
+/// Compares the two newest base backups, and also returns the state of the newer one.
 fn compare_in(
     store: &dyn BackupStore,
     catalog: &Catalog,

@@ -10,13 +10,12 @@ use crate::base::chunk_reader::ChunkReader;
 use crate::persist::Storage;
 use crate::persist::applied_state::{AppliedState, LoadedState};
 use crate::persist::flush::spill;
-use crate::persist::snapshot::{self, ExportStream, StateView};
+use crate::persist::snapshot::{ExportStream, StateView};
 use crate::persist::wal_entry::is_proposal;
 use crate::state::{ResponseMode, Store};
 use crate::storage::data_file::DataFiles;
 use crate::storage::etcd_snapshot::FileSummary;
 use crate::storage::fs::Disk;
-use crate::storage::fs::OpenMode;
 use crate::storage::transfer_pace::BACKUP_IDLE_MAX;
 use crate::storage::wal::{self, LogEntry};
 
@@ -138,15 +137,6 @@ pub struct ReplayState {
 }
 
 impl ReplayState {
-    /// Loads a base backup and verifies its hash. Blocks.
-    ///
-    /// # Errors
-    /// Fails on I/O errors, or if the file is corrupt (usually [`io::ErrorKind::InvalidData`]).
-    pub fn open(disk: &dyn Disk, path: &Path) -> io::Result<Self> {
-        let files = DataFiles::temporary(disk.open(path, OpenMode::Read)?.len()?);
-        Ok(Self::new(snapshot::load(disk, path, &files)?, files))
-    }
-
     /// Continues from a state whose records are in `files`.
     pub fn new(LoadedState { store, applied_state }: LoadedState, files: Arc<DataFiles>) -> Self {
         Self { files, store, applied_state }

@@ -6,8 +6,6 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use tempfile::TempDir;
-
 use super::checksum::Checksum;
 use crate::base::chunk_reader::read_chunk;
 use crate::config::DiskReserve;
@@ -32,29 +30,14 @@ pub struct ObjectInfo {
     pub bytes: u64,
 }
 
-/// A local file that holds a fetched object, or one that is being written.
-pub struct LocalFile {
-    /// Path of the file.
-    pub path: PathBuf,
-    /// True if the file is deleted on drop.
-    is_temporary: bool,
-    /// The temporary directory that holds the file, if any.
-    _dir: Option<TempDir>,
+/// A file that is being written. It is deleted on drop, unless it was renamed.
+struct PartialFile {
+    path: PathBuf,
 }
 
-impl LocalFile {
-    /// Returns a file in `dir`. The directory is deleted on drop.
-    #[cfg(feature = "full")]
-    pub(super) fn in_temp_dir(dir: TempDir, name: &str) -> Self {
-        Self { path: dir.path().join(name), is_temporary: false, _dir: Some(dir) }
-    }
-}
-
-impl Drop for LocalFile {
+impl Drop for PartialFile {
     fn drop(&mut self) {
-        if self.is_temporary {
-            remove_partial(&self.path);
-        }
+        remove_partial(&self.path);
     }
 }
 
@@ -67,7 +50,7 @@ impl Drop for LocalFile {
 /// - Errors name the location and the object. Their kind is `NotFound` only for a missing object, and
 ///   `InvalidData` only for a corrupt one; see [`ReadError`](super::read::ReadError).
 pub trait BackupStore: Send + Sync {
-    /// Returns the disk through which to access the files of [`BackupStore::fetch`].
+    /// Returns the disk through which to access a [local path](BackupStore::local_path) or a download.
     fn disk(&self) -> Arc<dyn Disk> {
         Arc::new(RealDisk)
     }
@@ -125,12 +108,6 @@ pub trait BackupStore: Send + Sync {
     fn local_path(&self, _name: &str) -> Option<PathBuf> {
         None
     }
-
-    /// Makes an object available as a local file. For tools, because a member may have no space for it.
-    ///
-    /// # Errors
-    /// See [`BackupStore::get`].
-    fn fetch(&self, name: &str) -> io::Result<LocalFile>;
 
     /// Writes a small object.
     ///
@@ -194,8 +171,8 @@ impl DirectoryStore {
         self.path.join(name)
     }
 
-    fn partial_file(&self, name: &str) -> LocalFile {
-        LocalFile { path: self.path.join(format!("{name}{PARTIAL_SUFFIX}")), is_temporary: true, _dir: None }
+    fn partial_file(&self, name: &str) -> PartialFile {
+        PartialFile { path: self.path.join(format!("{name}{PARTIAL_SUFFIX}")) }
     }
 
     /// Writes and syncs a file, and reads it back. Returns its size.
@@ -298,10 +275,6 @@ impl BackupStore for DirectoryStore {
 
     fn local_path(&self, name: &str) -> Option<PathBuf> {
         Some(self.object_path(name))
-    }
-
-    fn fetch(&self, name: &str) -> io::Result<LocalFile> {
-        Ok(LocalFile { path: self.object_path(name), is_temporary: false, _dir: None })
     }
 
     fn put(&self, name: &str, bytes: &[u8]) -> io::Result<()> {

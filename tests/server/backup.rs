@@ -20,9 +20,9 @@ use kelson::Server;
 use kelson::config::{Backup, DiskReserve, Encryption};
 use kelson::internal::backup;
 use kelson::internal::backup::catalog::{BaseBackup, Catalog, RestorePoint, Segment};
-use kelson::internal::backup::restore::restore_to;
+use kelson::internal::backup::restore::{RestoredState, restore_to};
 use kelson::internal::backup::segment::{self, Record};
-use kelson::internal::backup::store::{BackupStore, DirectoryStore, LocalFile, ObjectInfo};
+use kelson::internal::backup::store::{BackupStore, DirectoryStore, ObjectInfo};
 use kelson::internal::backup::verify::verify;
 use kelson::internal::state::meta::Meta;
 use kelson::internal::state::{HashKv, Store};
@@ -154,6 +154,14 @@ fn made_again(from: &Path, at: RestorePoint) -> Result<Seen, String> {
     let rewound = restore_to(&*depot, &catalogue, at)?;
     assert_eq!(rewound.corruptions, Vec::<String>::new());
     Ok(see(rewound.state.store()))
+}
+
+/// Writes the state at `point` to a snapshot file.
+pub fn export(from: &Path, point: RestorePoint, file: &Path) -> RestoredState {
+    let (store, catalog) = backup::open(from.to_str().unwrap(), &Encryption::default()).unwrap();
+    let restored = restore_to(&*store, &catalog, point).unwrap();
+    restored.state.write(&(Arc::new(RealDisk) as _), file).unwrap();
+    restored
 }
 
 /// Returns the problems that `verify` reports.
@@ -522,7 +530,7 @@ async fn restored_cluster_starts_new_timeline_and_keeps_the_old() {
 
     let back = *old.keys().nth(10).unwrap();
     let file = scratch.path().join("snapshot.db");
-    backup::write_snapshot(backups.to_str().unwrap(), Some(&back.to_string()), &Encryption::default(), &file).unwrap();
+    export(&backups, RestorePoint::Revision(back), &file);
     let source = kelson::restore::Source { file, ..Default::default() };
     kelson::restore::restore(&config("second"), &source).unwrap();
     let server = Server::start(config("second")).await.unwrap();
@@ -558,7 +566,7 @@ async fn new_timeline_supersedes_one_dated_in_the_future() {
     let server = Server::start(config("first")).await.unwrap();
     kept(&server, server.node().store().revision()).await;
     end(server).await;
-    backup::write_snapshot(backups.to_str().unwrap(), None, &Encryption::default(), &file).unwrap();
+    export(&backups, RestorePoint::Newest, &file);
     let name = catalogue(&backups).timelines[0].name.clone();
     let ahead = format!("{}-20991219T010733.123Z", &name[..16]);
     fs::rename(backups.join(&name), backups.join(&ahead)).unwrap();
@@ -669,10 +677,6 @@ impl BackupStore for Slow {
 
     fn get(&self, name: &str) -> io::Result<Vec<u8>> {
         self.place.get(name)
-    }
-
-    fn fetch(&self, name: &str) -> io::Result<LocalFile> {
-        self.place.fetch(name)
     }
 
     fn put(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
@@ -828,8 +832,7 @@ async fn flaky_s3_store_causes_no_lost_or_torn_backups() {
         let at = revision.to_string();
         let (code, said) = ask(&["backup", "save", file.to_str().unwrap(), "--from", from, "--at", &at]);
         assert_eq!(code, 0, "{said}");
-        let found =
-            kelson::internal::backup::source::ReplayState::open(&RealDisk, &file).unwrap().store().hash_kv(0).unwrap();
+        let found = kelson::internal::storage::etcd_snapshot::SnapshotReader::open(&file).unwrap().hash_kv(0).unwrap();
         assert_eq!((found.revision, found.hash), (revision, hash));
     }
     let damaged = store.paths().into_iter().rfind(|path| path.contains("/log-")).unwrap();

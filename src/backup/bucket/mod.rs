@@ -14,7 +14,6 @@ mod store;
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::fs::File;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
@@ -30,10 +29,8 @@ use self::multipart::{RETRY_PAUSES_SECONDS, retry};
 use self::prefix::Prefix;
 use self::store::Store;
 use super::checksum::Checksum;
-use super::store::{BackupStore, LocalFile, ObjectInfo, READ_BACK_MISMATCH};
+use super::store::{BackupStore, ObjectInfo, READ_BACK_MISMATCH};
 use crate::base::chunk_reader::ChunkReader;
-use crate::storage::disk_space;
-use crate::storage::fs::RealDisk;
 
 /// Number of failed uploads at which no more are sent until one can be read. Otherwise a bucket
 /// that denies reads would fill up with retries.
@@ -198,15 +195,6 @@ impl BackupStore for Bucket {
         let mut contents = Vec::new();
         self.reader(name)?.read_to_end(&mut contents)?;
         Ok(contents)
-    }
-
-    fn fetch(&self, name: &str) -> io::Result<LocalFile> {
-        let bytes = self.block_on(name, self.store.head(&self.location(name)))?.size;
-        let dir = tempfile::Builder::new().prefix("kelson-backup-").tempdir()?;
-        disk_space::require_free_space(&RealDisk, dir.path(), bytes)?;
-        let local = LocalFile::in_temp_dir(dir, "db");
-        io::copy(&mut self.reader(name)?, &mut File::create(&local.path)?)?;
-        Ok(local)
     }
 
     fn put(&self, name: &str, bytes: &[u8]) -> io::Result<()> {

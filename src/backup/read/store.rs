@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::prefetcher::{Get, Prefetcher};
 use super::retry::{OnRetry, Retry};
-use crate::backup::store::{BackupStore, LocalFile, ObjectInfo};
+use crate::backup::store::{BackupStore, ObjectInfo};
 
 /// Wraps a store that may have outages.
 ///
@@ -153,10 +153,6 @@ impl BackupStore for RetryingStore {
 
     fn local_path(&self, name: &str) -> Option<PathBuf> {
         self.shared.inner.local_path(name)
-    }
-
-    fn fetch(&self, name: &str) -> io::Result<LocalFile> {
-        self.shared.inner.fetch(name)
     }
 
     fn put(&self, _name: &str, _bytes: &[u8]) -> io::Result<()> {

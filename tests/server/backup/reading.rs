@@ -11,7 +11,7 @@ use kelson::config::DiskReserve;
 use kelson::internal::backup::catalog::{Catalog, RestorePoint};
 use kelson::internal::backup::read::{self, RetryingStore};
 use kelson::internal::backup::restore::{RestoredState, restore_to};
-use kelson::internal::backup::store::{BackupStore, DirectoryStore, LocalFile, ObjectInfo};
+use kelson::internal::backup::store::{BackupStore, DirectoryStore, ObjectInfo};
 use kelson::internal::base::chunk_reader::ChunkReader;
 use kelson::internal::base::clock::Clock;
 use kelson::proto::etcdserverpb::kv_client::KvClient;
@@ -73,10 +73,6 @@ impl<F: Fn(&str, &mut Vec<u8>) -> io::Result<()> + Send + Sync> BackupStore for 
         let is_last = rest.len() <= CONNECTION_BYTES;
         let end = ChunkReader::new(move || if is_last { Ok(None) } else { Err(ErrorKind::ConnectionReset.into()) });
         Ok(Box::new(io::Cursor::new(rest).take(CONNECTION_BYTES as u64).chain(end)))
-    }
-
-    fn fetch(&self, _: &str) -> io::Result<LocalFile> {
-        unreachable!()
     }
 
     fn put(&self, _: &str, _: &[u8]) -> io::Result<()> {

@@ -135,7 +135,7 @@ async fn history_reports_a_gap_and_continues_from_the_next_base() {
     let dir = tempfile::tempdir().unwrap();
     backed_up_member(dir.path(), Config::for_test()).await.shutdown().await;
     let (from, file) = (dir.path().to_str().unwrap(), dir.path().join("base"));
-    let restored = backup::write_snapshot(from, None, &Default::default(), &file).unwrap();
+    let restored = crate::backup::export(dir.path(), RestorePoint::Newest, &file);
     let name = BaseBackup::name(&restored.timeline, restored.unix_millis, 6, restored.state.index());
     fs::rename(file, dir.path().join(name)).unwrap();
     let segment = timeline(dir.path()).unwrap().segments.into_iter().find(|segment| segment.revision == 3).unwrap();
