@@ -108,7 +108,8 @@ pub fn open_with(
         if dir.is_file() {
             return Err(format!("{} is a file: set --from to the member's --backup-dir", dir.display()));
         }
-        if !dir.is_dir() {
+        // The listing reports any other error, and retries during an outage.
+        if matches!(dir.try_exists(), Ok(false)) {
             return Err(format!("directory {} does not exist: set --from to the member's --backup-dir", dir.display()));
         }
         Arc::new(DirectoryStore::new(dir, DiskReserve::Off))

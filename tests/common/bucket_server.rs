@@ -21,6 +21,8 @@ pub struct Quirks {
     pub fails_reads: bool,
     /// Listings are slow and omit a quarter of their entries.
     pub has_partial_listings: bool,
+    /// The body of the response to a [`Rejection`].
+    pub error_page: &'static str,
 }
 
 #[derive(Default)]
@@ -254,7 +256,8 @@ impl Held {
             && head.contains(rejection.text)
         {
             rejection.count -= 1;
-            return Answer { status: rejection.status, headers: String::new(), body: Vec::new() };
+            let body = if method == "HEAD" { "" } else { self.quirks.error_page };
+            return Answer { status: rejection.status, headers: String::new(), body: body.into() };
         }
         if let Some(url) = &self.redirect {
             let headers = format!("Location: {url}{}\r\n", head.split(' ').nth(1).unwrap());

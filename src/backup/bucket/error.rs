@@ -8,6 +8,12 @@ use object_store::client::{HttpError, HttpErrorKind};
 /// Characters kept of one message, which may quote a whole error page.
 const MESSAGE_CHARS_MAX: usize = 1500;
 
+/// Parts of the messages of outages whose status or kind suggests a permanent error. S3 sends
+/// `RequestTimeout` with status 400.
+const OUTAGE_TEXTS: [&str; 2] = [STALLED, "<Code>RequestTimeout<"];
+/// The start of the message for a request that has stopped making progress.
+pub const STALLED: &str = "timed out: no progress";
+
 /// An error that `object_store` does not retry.
 pub fn permanent(cause: impl Into<Box<dyn Error + Send + Sync>>) -> HttpError {
     HttpError::new_boxed(HttpErrorKind::Unknown, cause.into())
@@ -28,6 +34,7 @@ pub fn kind(error: &object_store::Error) -> ErrorKind {
     // `object_store` exposes neither the status nor the TLS error, except in the message.
     let text = describe(error);
     let is_outage = match text.split_once("status code: ") {
+        _ if OUTAGE_TEXTS.iter().any(|part| text.contains(part)) => true,
         Some((_, status)) => ["5", "408", "429"].iter().any(|start| status.starts_with(start)),
         None if text.contains("invalid peer certificate") => false,
         None => std::iter::successors(error.source(), |&cause| cause.source())

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use http_body_util::{BodyExt, Limited};
 use object_store::ListResult;
-use object_store::client::{HttpClient, HttpError, HttpRequest, HttpResponse, HttpService};
+use object_store::client::{HttpClient, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService};
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
 use quick_xml::events::Event;
@@ -89,7 +89,29 @@ impl HttpService for ListingFilter {
         }
         let (head, body) = response.into_parts();
         let page = Limited::new(body, PAGE_BYTES_MAX).collect().await.map_err(permanent)?.to_bytes();
-        Ok(HttpResponse::from_parts(head, filter(&String::from_utf8_lossy(&page))?.into()))
+        let page = String::from_utf8_lossy(&page);
+        // `object_store` would take a proxy's error page for the end of the listing, and a restore
+        // would miss the newest state.
+        if !is_complete_listing(&page) {
+            return Err(HttpError::new_boxed(HttpErrorKind::Interrupted, "the response is not a listing".into()));
+        }
+        Ok(HttpResponse::from_parts(head, filter(&page)?.into()))
+    }
+}
+
+/// Returns true if `page` has a complete root element of a listing. Its name varies among S3 servers.
+fn is_complete_listing(page: &str) -> bool {
+    let is_root = |name: &[u8]| name.starts_with(b"List") || name == b"EnumerationResults";
+    let mut reader = quick_xml::Reader::from_str(page);
+    loop {
+        match reader.read_event() {
+            Ok(Event::Start(tag)) => {
+                return is_root(tag.local_name().as_ref()) && reader.read_to_end(tag.name()).is_ok();
+            }
+            Ok(Event::Empty(tag)) => return is_root(tag.local_name().as_ref()),
+            Ok(Event::Eof) | Err(_) => return false,
+            Ok(_) => {}
+        }
     }
 }
 

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use object_store::path::Path as Location;
-use object_store::{GetOptions, GetRange, ObjectStoreExt};
+use object_store::{GetOptions, GetRange, GetResult, ObjectStoreExt};
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 
@@ -103,6 +103,14 @@ impl Bucket {
         self.prefix.locate(name)
     }
 
+    /// Returns a reader of `response`. Each of its errors counts as an outage, because only a new
+    /// request can show a permanent cause.
+    fn body<'a>(&'a self, name: &'a str, response: GetResult) -> Box<dyn Read + 'a> {
+        let mut chunks = response.into_stream();
+        let outage = |error: io::Error| io::Error::new(io::ErrorKind::ResourceBusy, error.to_string());
+        Box::new(ChunkReader::new(move || self.block_on(name, chunks.try_next()).map_err(outage)))
+    }
+
     fn read_checksum(&self, name: &str) -> io::Result<Checksum> {
         Checksum::of(self.reader(name)?)
     }
@@ -172,8 +180,7 @@ impl BackupStore for Bucket {
     }
 
     fn reader<'a>(&'a self, name: &'a str) -> io::Result<Box<dyn Read + 'a>> {
-        let mut chunks = self.block_on(name, self.store.get(&self.location(name)))?.into_stream();
-        Ok(Box::new(ChunkReader::new(move || self.block_on(name, chunks.try_next()))))
+        Ok(self.body(name, self.block_on(name, self.store.get(&self.location(name)))?))
     }
 
     fn reader_from<'a>(&'a self, name: &'a str, offset: u64) -> io::Result<Box<dyn Read + 'a>> {
@@ -181,14 +188,11 @@ impl BackupStore for Bucket {
             return self.reader(name);
         }
         let options = GetOptions { range: Some(GetRange::Offset(offset)), ..GetOptions::default() };
-        let mut chunks = match self.block_on(name, self.store.get_opts(&self.location(name), options)) {
+        match self.block_on(name, self.store.get_opts(&self.location(name), options)) {
             // Some proxies do not support ranges.
-            Err(error) if error.kind() == io::ErrorKind::Other => {
-                return super::store::skip(self.reader(name)?, offset);
-            }
-            response => response?.into_stream(),
-        };
-        Ok(Box::new(ChunkReader::new(move || self.block_on(name, chunks.try_next()))))
+            Err(error) if error.kind() == io::ErrorKind::Other => super::store::skip(self.reader(name)?, offset),
+            response => Ok(self.body(name, response?)),
+        }
     }
 
     fn get(&self, name: &str) -> io::Result<Vec<u8>> {

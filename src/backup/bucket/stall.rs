@@ -9,7 +9,7 @@ use http_body_util::{BodyExt, StreamBody};
 use object_store::client::{HttpError, HttpResponse, HttpResponseBody};
 use tokio::sync::Notify;
 
-use super::error::permanent;
+use super::error::{STALLED, permanent};
 
 /// The granularity at which an upload reports progress.
 const CHUNK_BYTES: usize = 16 << 10;
@@ -61,9 +61,9 @@ fn with_timeout(body: HttpResponseBody, timeout: Duration) -> HttpResponseBody {
     HttpResponseBody::new(StreamBody::new(frames))
 }
 
-/// Permanent, so that the failure is reported after one timeout. The backup uploader retries.
+/// `object_store` does not retry this, so that it is reported after one timeout. The callers retry.
 fn stalled(timeout: Duration) -> HttpError {
-    permanent(format!("timed out: no progress for {} s", timeout.as_secs()))
+    permanent(format!("{STALLED} for {} s", timeout.as_secs()))
 }
 
 #[cfg(test)]
@@ -102,7 +102,10 @@ mod tests {
         };
         assert!(echo(usize::MAX).await.unwrap() == body);
         for hangs_at in [3, CHUNKS + 3] {
-            assert!(echo(hangs_at).await.unwrap_err().to_string().contains("no progress"));
+            let source = echo(hangs_at).await.unwrap_err();
+            assert!(source.to_string().contains("no progress"));
+            let error = object_store::Error::Generic { store: "test", source: Box::new(source) };
+            assert_eq!(crate::backup::bucket::error::kind(&error), std::io::ErrorKind::ResourceBusy);
         }
     }
 }

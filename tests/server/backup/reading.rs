@@ -21,7 +21,7 @@ use tempfile::TempDir;
 
 use super::network::{back_up, s3};
 use super::{NEVER_AGAIN, catalogue, kelson, kelson_knowing, kept, live, quick, shutdown, start};
-use crate::bucket_server::{BucketServer, Quirks};
+use crate::bucket_server::{BucketServer, Quirks, Rejection};
 use crate::common::{PATIENCE, put, until};
 use crate::processes::KELSON;
 
@@ -246,4 +246,22 @@ fn confused_sources_get_the_right_advice() {
     let target = format!("--data-dir={dir}/new");
     assert!(kelson(&["restore", dir, &target]).1.contains("use kelson restore --from"));
     assert!(kelson(&["restore", "--from", KELSON, &target]).1.contains("name it without --from"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_error_page_is_not_taken_for_a_listing() {
+    let bucket = BucketServer::start(1);
+    let environment = s3(&bucket.url, &[]);
+    back_up("s3://b", &environment).await;
+    for (status, error_page) in [
+        ("200 OK", "<html><body>Maintenance</body></html>"),
+        ("200 OK", ""),
+        ("200 OK", "<ListBucketResult><Contents>"),
+        ("400 Bad Request", "<Error><Code>RequestTimeout</Code></Error>"),
+    ] {
+        bucket.set_quirks(Quirks { error_page, ..Quirks::default() });
+        bucket.reject(Some(Rejection { method: "GET", text: "list-type", status, count: 4 }));
+        let (code, text) = kelson_knowing(&environment, &["backup", "list", "--from", "s3://b"]);
+        assert!(code == 0 && text.contains("revision 1 "), "{error_page}: {text}");
+    }
 }

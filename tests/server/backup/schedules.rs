@@ -112,7 +112,11 @@ async fn run_schedule(seed: u64) {
     let (mut written, mut good) = (BTreeMap::new(), BTreeSet::new());
     for step in 0..12 {
         store.fail_one_in(random.pick(&[0, 0, 10, 4]));
-        store.set_quirks(Quirks { fails_reads: random.percent(20), has_partial_listings: random.percent(30) });
+        store.set_quirks(Quirks {
+            fails_reads: random.percent(20),
+            has_partial_listings: random.percent(30),
+            ..Quirks::default()
+        });
         keys.current.fetch_add(random.percent(25).into(), Ordering::SeqCst);
         let is_down = random.percent(25);
         keys.is_down.store(is_down, Ordering::SeqCst);
