@@ -24,6 +24,11 @@ const READ_MILLIS_PER_SEGMENT: u64 = 100;
 const IDLE_INTERVALS_PER_PAGE: u32 = 15;
 const IDLE_PAUSE_PER_PAGE_MAX: Duration = Duration::from_secs(75);
 const OBJECTS_PER_PAGE: usize = 1000;
+/// An object may be listed but unavailable for this many log intervals, within these bounds, before
+/// a new base backup replaces it. A bad block or an archived object never recovers.
+const UNAVAILABLE_INTERVALS: u32 = 24;
+const UNAVAILABLE_TIME_MIN: Duration = Duration::from_secs(15);
+const UNAVAILABLE_TIME_MAX: Duration = Duration::from_secs(120);
 
 /// The state of the chain checks.
 #[derive(Default)]
@@ -43,6 +48,8 @@ pub(super) struct Checks {
     pub is_verified: bool,
     /// True if the last check was the first to find the chain broken.
     is_suspect: bool,
+    /// Time since which every check has found an object unavailable.
+    unavailable_since: Option<Duration>,
     /// The reason for which a new base backup is needed.
     pub breakage: Option<String>,
     /// A problem that is no reason for a new base backup.
@@ -63,6 +70,8 @@ enum Verdict {
         foreign_timeline: Option<String>,
     },
     Broken(String),
+    /// The store lists an object of the chain, but does not return it.
+    Unavailable(String),
     /// A former leader has started a newer timeline, which restores prefer.
     Superseded,
     /// The store was not contacted.
@@ -113,7 +122,12 @@ impl Uploader {
 
     fn on_checked(&mut self, base_name: &str, result: CheckResult) {
         let CheckResult { checker, verdict, key_error } = result;
-        let obstacle = verdict.as_ref().err().map(ToString::to_string).or(key_error);
+        let verdict = self.limit_unavailability(verdict);
+        let obstacle = match &verdict {
+            Ok(Verdict::Unavailable(reason)) => Some(reason.clone()),
+            Ok(_) => key_error,
+            Err(error) => Some(error.to_string()),
+        };
         if let Some(error) = obstacle.as_ref().filter(|_| self.checks.obstacle.is_none()) {
             tracing::warn!(error, "backup: the newest state may not be restorable");
         }
@@ -151,11 +165,25 @@ impl Uploader {
             Ok(Verdict::Broken(reason)) if is_current => {
                 tracing::warn!(reason, "backup: the newest state cannot be restored; writing a new base backup");
                 self.require_base(&reason);
+                self.checks.unavailable_since = None;
                 self.base_backoff.not_before = self.base_backoff.not_before.max(self.repair_backoff.not_before);
                 self.repair_backoff.record_failure(self.checks.last_at, RETRY_INTERVAL_MAX);
             }
-            Ok(Verdict::Broken(_) | Verdict::Skipped) | Err(_) => {}
+            Ok(Verdict::Broken(_) | Verdict::Unavailable(_) | Verdict::Skipped) | Err(_) => {}
         }
+    }
+
+    /// Counts a chain as broken once it has been unavailable for too long.
+    fn limit_unavailability(&mut self, verdict: io::Result<Verdict>) -> io::Result<Verdict> {
+        let Ok(Verdict::Unavailable(reason)) = &verdict else {
+            self.checks.unavailable_since = None;
+            return verdict;
+        };
+        let now = self.now();
+        let since = *self.checks.unavailable_since.get_or_insert(now);
+        let limit = self.context.options.log_interval.saturating_mul(UNAVAILABLE_INTERVALS);
+        let limit = limit.clamp(UNAVAILABLE_TIME_MIN, UNAVAILABLE_TIME_MAX);
+        if now < since + limit { verdict } else { Ok(Verdict::Broken(reason.clone())) }
     }
 
     /// Returns the time limit that the check in progress has exceeded, if any. Opening the timeline
@@ -181,7 +209,7 @@ impl UploadContext {
         match checker.check(&self.store.with_current_key_only(), &catalog, chain, elapsed) {
             Ok(()) => {}
             Err(error) if error.is_loss() => return Ok(Verdict::Broken(error.to_string())),
-            Err(error) => return Err(io::Error::other(error.to_string())),
+            Err(error) => return Ok(Verdict::Unavailable(error.to_string())),
         }
         let cluster_id = self.node.status().cluster_id;
         let mut own = catalog.timelines.iter().filter(|timeline| timeline.cluster_id == cluster_id);

@@ -81,3 +81,18 @@ async fn a_failed_part_is_sent_again_without_the_others() {
     until("a second base backup", async || member.log().matches("backup written").count() == 2).await;
     assert_eq!([count(&store, "PUT", "partNumber=1"), count(&store, "PUT", "partNumber=2")], [1, 6]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_base_replaces_a_segment_that_stays_unavailable() {
+    let scratch = tempfile::tempdir().unwrap();
+    let store = BucketServer::start(1);
+    let member = start_member(scratch.path(), &store, &[]).await;
+    for _ in 0..2 {
+        let (revision, _) = member.client().put("key", "value").await;
+        until_gauge(&member, "kept_revision", revision as f64).await;
+    }
+    store.reject(Some(Rejection { method: "GET", text: "-r2-", status: "403 Forbidden", count: usize::MAX }));
+    until_gauge(&member, "healthy", 0.0).await;
+    until_gauge(&member, "healthy", 1.0).await;
+    assert_eq!(count(&store, "PUT", "/base-"), 2);
+}
