@@ -213,11 +213,11 @@ impl UploadContext {
     }
 
     /// Uploads all entries up to the last time mark. Stops early if this member loses leadership,
-    /// unless it `is_stopping`, because its successor may be stopping too.
-    pub fn upload_segments(&self, progress: &mut Progress, marks: &[TimeMark], is_stopping: bool) -> io::Result<()> {
+    /// unless the upload `is_final`, because there may be no successor.
+    pub fn upload_segments(&self, progress: &mut Progress, marks: &[TimeMark], is_final: bool) -> io::Result<()> {
         self.check_volume()?;
         let last = marks.last().map_or(0, |mark| mark.index);
-        while progress.next_index <= last && (is_stopping || self.node.is_leader()) {
+        while progress.next_index <= last && (is_final || self.node.is_leader()) {
             let entries = match self.read_segment_entries(progress.next_index, last) {
                 Ok(entries) => entries,
                 Err(wal::Error::Purged { first }) => {

@@ -614,10 +614,10 @@ impl Server {
     ///
     /// Dropping the future after its first poll does not block. The member then stops as after
     /// [`Server::kill`], and the directory can be opened again at once.
-    pub async fn shutdown(mut self) {
+    pub async fn shutdown(self) {
         let log = self.log.clone();
         let shutdown = async move {
-            self.tasks.begin_shutdown(self.node.meter().clock.now());
+            self.tasks.begin_shutdown();
             self.transfer_leadership(LEADER_TRANSFER_TIMEOUT).await;
             self.stop().await;
         };
@@ -626,10 +626,10 @@ impl Server {
         }
     }
 
-    /// Returns the additional time that a shutdown may take for a large store. This is zero, because a
-    /// shutdown writes only what has changed.
+    /// Returns the additional time that a shutdown may take to back up the last writes. This is zero
+    /// without continuous backups, whatever the size of the store.
     pub fn extra_shutdown_time(&self) -> Duration {
-        Duration::ZERO
+        self.tasks.last_upload_timeout().unwrap_or_default()
     }
 
     /// If this member is the leader, tries to transfer leadership within `timeout`.
@@ -663,7 +663,7 @@ impl Server {
         if tokio::time::timeout(drain_timeout, drained).await.is_err() {
             tracing::info!("drain timed out; rejecting in-flight calls");
         }
-        self.tasks.stop_uploader(self.node.meter().clock.now()).await;
+        self.tasks.stop_uploader().await;
         self.peer_listeners.close();
         let node = self.node.clone();
         let raft_stopped = self.raft.run(async move {

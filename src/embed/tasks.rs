@@ -23,18 +23,15 @@ use crate::maintenance::supervisor::{self, SupervisedTasks};
 use crate::raft::Node;
 use crate::storage::fs::RealDisk;
 
-/// Time from the start of a shutdown in which the last writes may be backed up. The binary exits after 1.8 s.
-const LAST_UPLOAD_TIMEOUT: Duration = Duration::from_millis(1600);
-/// Time that the upload gets even after a slow leadership transfer and drain.
-const LAST_UPLOAD_TIMEOUT_MIN: Duration = Duration::from_millis(50);
+/// Time after the drain in which the last writes may be backed up. With the rest of a shutdown, it
+/// stays below the 10 s after which `docker stop` kills a container.
+const LAST_UPLOAD_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Owns the tasks. Dropping it aborts them.
 pub(super) struct Tasks {
     running: SupervisedTasks,
     uploader: SupervisedTasks,
     uploader_shutdown: backup::Shutdown,
-    /// Set when a member with backups begins a graceful shutdown.
-    upload_deadline: Option<Duration>,
     /// `None` for an in-memory member.
     pub disk_usage: Option<Arc<DiskUsage>>,
     /// `None` if backups are not configured.
@@ -94,19 +91,23 @@ impl Tasks {
             uploader.spawn_on(task, raft);
             status
         });
-        Self { running, uploader, uploader_shutdown, upload_deadline: None, disk_usage, backup_status }
+        Self { running, uploader, uploader_shutdown, disk_usage, backup_status }
     }
 
-    /// Tells the uploader that a graceful shutdown begins at `now`.
-    pub fn begin_shutdown(&mut self, now: Duration) {
-        self.upload_deadline = self.backup_status.is_some().then(|| now + LAST_UPLOAD_TIMEOUT);
+    /// Tells the uploader that a graceful shutdown begins.
+    pub fn begin_shutdown(&self) {
         self.uploader_shutdown.begin();
     }
 
+    /// Returns the time that the last upload may take, or `None` without backups.
+    pub fn last_upload_timeout(&self) -> Option<Duration> {
+        self.backup_status.is_some().then_some(LAST_UPLOAD_TIMEOUT)
+    }
+
     /// Aborts the uploader. In a graceful shutdown, it first uploads the last writes.
-    pub async fn stop_uploader(&mut self, now: Duration) {
-        if let Some(deadline) = self.upload_deadline {
-            self.uploader_shutdown.finish(deadline.saturating_sub(now).max(LAST_UPLOAD_TIMEOUT_MIN)).await;
+    pub async fn stop_uploader(&mut self) {
+        if let Some(timeout) = self.last_upload_timeout().filter(|_| self.uploader_shutdown.has_begun()) {
+            self.uploader_shutdown.finish(timeout).await;
         }
         self.uploader.abort_all();
     }

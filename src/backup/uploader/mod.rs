@@ -40,6 +40,8 @@ const DELAY_MAX: Duration = Duration::from_secs(30);
 const EXPIRY_FAILURES_MIN: u32 = 2;
 /// Longest pause between the attempts of a failing expiry, each of which lists the whole store.
 const EXPIRY_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(3600);
+/// Pause between the attempts of a stopping member.
+const LAST_UPLOAD_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Entries are uploaded ahead of the log interval once they take 1/N of the WAL that the disk affords.
 const EARLY_UPLOAD_DIVISOR: u64 = 4;
 
@@ -78,6 +80,16 @@ pub async fn run(
         if shutdown.has_begun() {
             break;
         }
+        // After a loss of quorum, no successor uploads the last writes, and a restore may follow.
+        if was_leader && context.node.status().leader.is_none() && !is_leader {
+            if uploader.now() >= uploader.segment_backoff.not_before {
+                uploader.flush().await;
+            }
+            if uploader.segment_backoff.failures > 0 {
+                uploader.report_position();
+                continue;
+            }
+        }
         if std::mem::replace(&mut was_leader, is_leader) != is_leader {
             uploader.reset();
             status.reset();
@@ -92,6 +104,12 @@ pub async fn run(
     uploader.flush().await;
     shutdown.reached(Phase::Drained).await;
     uploader.flush().await;
+    // The server limits the time for these attempts.
+    while uploader.is_store_down {
+        uploader.is_store_down = false;
+        tokio::time::sleep(LAST_UPLOAD_RETRY_INTERVAL).await;
+        uploader.flush().await;
+    }
     if uploader.segment_backoff.failures > 0 {
         warn_incomplete(&uploader.upload_error);
     } else if uploader.progress.is_some() && uploader.base().is_none() {
@@ -114,6 +132,8 @@ struct Uploader {
     repair_backoff: Backoff,
     /// The error of the last failed upload.
     upload_error: String,
+    /// True if the last segment upload failed because of an outage of the object store.
+    is_store_down: bool,
     /// The base backup in progress, with the ID of its data key.
     base_task: Option<(u64, Task<io::Result<UploadedBase>>)>,
     /// The retry of a failed expiry.
@@ -143,6 +163,7 @@ impl Uploader {
             base_backoff: Backoff::default(),
             repair_backoff: Backoff::default(),
             upload_error: String::new(),
+            is_store_down: false,
             base_task: None,
             expiry_task: None,
             expiry_backoff: Backoff::default(),
@@ -184,7 +205,7 @@ impl Uploader {
         }
     }
 
-    /// Uploads the applied entries of a stopping member that is the leader, or was when it began to stop.
+    /// Uploads the applied entries of a leader that is stopping or has lost its quorum.
     async fn flush(&mut self) {
         if self.progress.is_none() && self.context.node.is_leader() {
             self.open_timeline().await;
@@ -236,7 +257,7 @@ impl Uploader {
         *self = Self { marks: std::mem::take(&mut self.marks), ..Self::new(self.context.clone(), self.status.clone()) };
     }
 
-    async fn upload_segments(&mut self, is_stopping: bool) {
+    async fn upload_segments(&mut self, is_final: bool) {
         let Some(mut progress) = self.progress.clone() else { return };
         self.next_upload_at = self.now() + self.context.options.log_interval;
         if self.pending_marks().is_empty() {
@@ -244,7 +265,7 @@ impl Uploader {
         }
         let (context, marks) = (self.context.clone(), self.pending_marks().to_vec());
         let upload = blocking::spawn(move || {
-            let result = context.upload_segments(&mut progress, &marks, is_stopping);
+            let result = context.upload_segments(&mut progress, &marks, is_final);
             (progress, result)
         });
         let Ok((progress, result)) = self.wait_for(upload).await else { return };
@@ -259,6 +280,7 @@ impl Uploader {
     }
 
     fn on_segment_success(&mut self) {
+        self.is_store_down = false;
         if self.segment_backoff.record_success() {
             tracing::info!("backup: log uploads have recovered");
         }
@@ -270,6 +292,7 @@ impl Uploader {
             tracing::warn!(%error, "backup: failed to upload log entries; retrying");
         }
         self.upload_error = error.to_string();
+        self.is_store_down = error.kind() == io::ErrorKind::ResourceBusy;
         self.publish_status();
         self.context.node.meter().metrics.backup.failures.inc();
     }

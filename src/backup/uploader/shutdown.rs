@@ -36,7 +36,8 @@ impl Shutdown {
         }
     }
 
-    pub(super) fn has_begun(&self) -> bool {
+    /// Returns true after [`Shutdown::begin`].
+    pub fn has_begun(&self) -> bool {
         *self.0.borrow() > Phase::Running
     }
 

@@ -231,3 +231,17 @@ async fn a_graceful_stop_of_all_members_uploads_the_last_writes() {
     }
     panic!("no shutdown uploaded the last write");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_loses_its_quorum_uploads_the_last_writes() {
+    let backups = tempfile::tempdir().unwrap();
+    let backup = Backup { log_interval: NEVER_AGAIN, ..quick(backups.path(), NEVER_AGAIN) };
+    // A long election timeout keeps the leader in place on a busy machine.
+    let builder = Cluster::builder().members(2).timing(100, 2000).config(|config| config.backup = backup);
+    let mut cluster = builder.start().await.unwrap();
+    kept_by_any(&cluster, 1).await;
+    let revision = cluster.client().put("key", "last").await.unwrap();
+    cluster.kill(1 - cluster.leader().await).await;
+    until("the last write", async || catalogue(backups.path()).timelines[0].revision() == revision).await;
+    assert_eq!(newest_hash(backups.path()).unwrap().revision, revision);
+}

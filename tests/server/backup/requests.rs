@@ -96,3 +96,15 @@ async fn a_new_base_replaces_a_segment_that_stays_unavailable() {
     until_gauge(&member, "healthy", 1.0).await;
     assert_eq!(count(&store, "PUT", "/base-"), 2);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_last_upload_outlasts_a_short_outage() {
+    let scratch = tempfile::tempdir().unwrap();
+    let store = BucketServer::start(1);
+    let mut member = start_member(scratch.path(), &store, &["--backup-log-interval=1h"]).await;
+    member.client().put("key", "last").await;
+    // Two uploads fail, with four requests each.
+    store.reject(Some(Rejection { method: "PUT", text: "/log-", status: "503 Slow Down", count: 8 }));
+    member.stop().await;
+    assert!(store.paths().iter().any(|path| path.contains("-r2-")), "{}", member.log());
+}

@@ -71,7 +71,7 @@ async fn run_member(
         reason = &mut shutdown_signal => {
             tracing::info!(signal = reason, "received signal; shutting down");
             notify_service_manager("STOPPING=1");
-            signals::finish_or_exit(server.shutdown()).await;
+            signals::finish_or_exit(server.extra_shutdown_time(), server.shutdown()).await;
             Ok(())
         }
         never = memory_tuning::tune_purge_delay(|| server.node().store().sizes().put_bytes) => match never {},

@@ -1,10 +1,11 @@
 //! Handles SIGTERM and SIGINT, and bounds the shutdown time regardless of the member's state.
 //!
 //! Exiting abruptly is always safe, because every acknowledged write is in the WAL. A graceful
-//! shutdown only saves peers and clients time, so it is limited to [`GRACEFUL_TIMEOUT`], and a
-//! member that is not yet serving skips it.
+//! shutdown saves peers and clients time, and backs up the last writes. It is limited to
+//! [`GRACEFUL_TIMEOUT`] plus the time for that upload, and a member that is not yet serving skips it.
 
 use std::io;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use kelson::internal::base::{log_backlog, task};
@@ -19,6 +20,9 @@ const GRACEFUL_TIMEOUT: Duration = Duration::from_millis(1800);
 /// Time until the watchdog forces an exit, after the first and the second signal respectively.
 const FORCED_EXIT_TIMEOUT: Duration = Duration::from_millis(1950);
 const SECOND_SIGNAL_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// Time that the shutdown in progress has added to the deadlines of the first signal.
+static EXTRA_TIME: OnceLock<Duration> = OnceLock::new();
 
 /// Spawns a thread that forces an exit at the deadline, even if all other threads are blocked.
 ///
@@ -44,8 +48,12 @@ pub fn spawn_watchdog() {
 async fn wait_for_forced_exit() -> io::Result<i32> {
     let (mut terminate, mut interrupt) = register_signals()?;
     next_signal(&mut terminate, &mut interrupt).await;
+    let deadline = async {
+        tokio::time::sleep(FORCED_EXIT_TIMEOUT).await;
+        tokio::time::sleep(EXTRA_TIME.get().copied().unwrap_or_default()).await;
+    };
     tokio::select! {
-        () = tokio::time::sleep(FORCED_EXIT_TIMEOUT) => return Ok(0),
+        () = deadline => return Ok(0),
         _ = next_signal(&mut terminate, &mut interrupt) => {}
     }
     tokio::time::sleep(SECOND_SIGNAL_TIMEOUT).await;
@@ -96,9 +104,10 @@ pub async fn start_or_exit<T>(shutdown: impl Future<Output = &'static str>, star
 
 /// Awaits a graceful `shutdown`, and exits the process if it takes too long, for example because no
 /// member can take over leadership or requests are waiting for a quorum.
-pub async fn finish_or_exit(shutdown: impl Future<Output = ()>) {
-    if tokio::time::timeout(GRACEFUL_TIMEOUT, shutdown).await.is_err() {
-        tracing::warn!(limit = ?GRACEFUL_TIMEOUT, "graceful shutdown timed out; exiting immediately");
+pub async fn finish_or_exit(extra_time: Duration, shutdown: impl Future<Output = ()>) {
+    let limit = GRACEFUL_TIMEOUT + *EXTRA_TIME.get_or_init(|| extra_time);
+    if tokio::time::timeout(limit, shutdown).await.is_err() {
+        tracing::warn!(?limit, "graceful shutdown timed out; exiting immediately");
         std::process::exit(0);
     }
 }

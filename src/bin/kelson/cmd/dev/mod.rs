@@ -196,19 +196,20 @@ async fn serve(
         print_error(&format!("Open {url} in a browser to inject faults. Press Ctrl-C to stop."));
     }
     tokio::select! {
-        reason = &mut shutdown_signal => {
-            tracing::info!(reason, "stopping");
-            signals::finish_or_exit(cluster.shutdown()).await;
-            Ok(())
-        }
-        reason = control.serve(&mut cluster, stats.as_deref(), chaos) => {
-            if size == 1 && cluster.member(0).server().was_removed() {
-                log_removal(&reason);
-                std::process::exit(0);
-            }
-            Err(reason)
-        }
-    }
+           reason = &mut shutdown_signal => {
+               tracing::info!(reason, "stopping");
+               let extra_time = cluster.running().first().map(|&number| cluster.member(number).server().extra_shutdown_time());
+    signals::finish_or_exit(extra_time.unwrap_or_default(), cluster.shutdown()).await;
+               Ok(())
+           }
+           reason = control.serve(&mut cluster, stats.as_deref(), chaos) => {
+               if size == 1 && cluster.member(0).server().was_removed() {
+                   log_removal(&reason);
+                   std::process::exit(0);
+               }
+               Err(reason)
+           }
+       }
 }
 
 /// Prints the endpoints to stdout as one line of JSON. Returns false if the reader has closed the
