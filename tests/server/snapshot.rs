@@ -285,12 +285,14 @@ fn invalid_restore_fails_before_creating_files() {
         assert!(!Path::new(&new).exists(), "{file}");
     }
     let flipped = scratch.path("flipped.db");
-    let without_hash = spoilt("without-hash.db", &bytes[..bytes.len() - 32]);
+    let without_hash = scratch.path("cut-hash.db");
+    let database = spoilt("database.db", &[&bytes[..bytes.len() - 32], &[0; 4096]].concat());
     for command in ["status", "hashkv"] {
         assert!(refusal(&["snapshot", command, &flipped]).contains("SHA-256 does not match"));
         assert!(refusal(&["snapshot", command, &without_hash]).contains("has no trailing hash"));
         let unchecked = text(KELSON, &["snapshot", command, &without_hash, "--skip-hash-check"]);
         assert_eq!(unchecked, text(KELSON, &["snapshot", command, &good]));
+        assert!(text(KELSON, &["snapshot", command, &database]).contains(&unchecked));
     }
     *wrong_hash.last_mut().unwrap() ^= 1;
     let unchecked = text(KELSON, &["snapshot", "status", &spoilt("hash.db", &wrong_hash), "--skip-hash-check"]);

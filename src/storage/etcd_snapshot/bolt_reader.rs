@@ -83,6 +83,11 @@ impl BoltFile {
         self.has_hash
     }
 
+    /// Returns the size of the file, without a complete trailing hash.
+    pub fn image_bytes(&self) -> u64 {
+        self.image_bytes
+    }
+
     /// Returns the size of the image up to its high-water mark.
     pub fn used_bytes(&self) -> u64 {
         self.meta.pages * u64::from(self.meta.page_bytes)

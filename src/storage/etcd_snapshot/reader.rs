@@ -7,7 +7,7 @@ use std::sync::Arc;
 use prost::Message;
 
 use super::bolt_reader::BoltFile;
-use super::{Auth, Bucket, Cursor, Error, Member, Meta, STORAGE_VERSION_KEY};
+use super::{Auth, Bucket, Cursor, Error, HASH_BYTES, Member, Meta, STORAGE_VERSION_KEY};
 use crate::proto::leasepb::Lease;
 use crate::proto::{Record, authpb, etcdserverpb as pb};
 use crate::storage::backend::RevisionKey;
@@ -92,6 +92,19 @@ impl SnapshotReader {
     /// Returns true if a hash follows the image.
     pub fn has_hash(&self) -> bool {
         self.bolt.has_hash()
+    }
+
+    /// Returns true if the file is a snapshot that was cut off within or just before its hash.
+    /// The second case is recognized only in kelson's snapshots, because etcd's then equal a database.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable or corrupt.
+    pub fn has_lost_hash(&self) -> Result<bool, Error> {
+        Ok(match self.bolt.image_bytes() - self.used_bytes() {
+            _ if self.has_hash() => false,
+            0 => self.bucket(Bucket::Kelson)?.is_some(),
+            spare_bytes => spare_bytes < HASH_BYTES,
+        })
     }
 
     /// Returns the size up to the last page in use, including free pages. etcd reports this as the

@@ -265,3 +265,17 @@ async fn an_error_page_is_not_taken_for_a_listing() {
         assert!(code == 0 && text.contains("revision 1 "), "{error_page}: {text}");
     }
 }
+
+#[test]
+fn a_snapshot_that_lost_its_whole_checksum_fails_the_checks() {
+    let scratch = tempfile::tempdir().unwrap();
+    let file = scratch.path().join("cut.db");
+    let backups = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/backup-2");
+    super::export(&backups, RestorePoint::Newest, &file);
+    let bytes = std::fs::read(&file).unwrap();
+    std::fs::write(&file, &bytes[..bytes.len() - 32]).unwrap();
+    for command in ["status", "hashkv"] {
+        let (code, text) = kelson(&["snapshot", command, file.to_str().unwrap()]);
+        assert!(code == 1 && text.contains("has no trailing hash"), "{text}");
+    }
+}

@@ -11,7 +11,7 @@ use kelson::internal::storage::fs::encrypted::disk_for;
 use kelson::proto::Fields;
 
 use super::output::{self, Item};
-use crate::args::{Command, CommandError, Flag, Matches, exit, switch};
+use crate::args::{Command, CommandError, Flag, Matches, exit, print_stderr, switch};
 use crate::common::{KEY_FILE, KMS, encryption};
 use crate::progress::Progress;
 
@@ -68,14 +68,21 @@ pub fn run(matches: &Matches) -> Result<String, CommandError> {
     output::render(format, &status.items()).map_err(CommandError::Usage)
 }
 
-/// Opens a snapshot file, and requires its SHA-256 trailer, as a restore does. The database in an
-/// etcd data directory is exempt, because it never has one.
+/// Opens a snapshot file or an etcd database. A database never has a SHA-256 trailer, and gets a
+/// warning.
 ///
 /// # Errors
-/// Fails if the file is unreadable or lacks the trailer.
+/// Fails if the file is unreadable or has lost its trailer.
 pub fn open_with_trailer(disk: &dyn Disk, file: &str) -> Result<SnapshotReader, CommandError> {
     let reader = SnapshotReader::open_on(disk, Path::new(file)).map_err(CommandError::failed)?;
-    if reader.has_hash() || std::path::absolute(file).is_ok_and(|path| path.ends_with("snap/db")) {
+    if reader.has_hash() {
+        return Ok(reader);
+    }
+    let is_in_data_dir = std::path::absolute(file).is_ok_and(|path| path.ends_with("snap/db"));
+    if is_in_data_dir || !reader.has_lost_hash().map_err(CommandError::failed)? {
+        print_stderr(&format!(
+            "warning: {file} has no checksum, so its integrity is not verified, and a restore needs --skip-hash-check"
+        ));
         return Ok(reader);
     }
     Err(CommandError::Failed(format!(
