@@ -279,3 +279,18 @@ fn a_snapshot_that_lost_its_whole_checksum_fails_the_checks() {
         assert!(code == 1 && text.contains("has no trailing hash"), "{text}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_warns_if_it_makes_one_member_out_of_several() {
+    for (members, flags) in [(1, &["--name=a"][..]), (2, &[])] {
+        let scratch = tempfile::tempdir().unwrap();
+        let backups = scratch.path().join("backups");
+        let cluster = start(members, quick(&backups, NEVER_AGAIN)).await;
+        super::kept_by_any(&cluster, 1).await;
+        shutdown(cluster).await;
+        let target = format!("--data-dir={}/new", scratch.path().display());
+        let (code, text) =
+            kelson(&[&["restore", "--from", backups.to_str().unwrap(), target.as_str()], flags].concat());
+        assert_eq!((code, text.contains("the only member")), (0, members > 1), "{text}");
+    }
+}

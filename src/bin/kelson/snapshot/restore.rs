@@ -12,6 +12,7 @@ use kelson::internal::bootstrap::replayed_restore;
 use kelson::restore::{self, Restored, Source};
 
 use super::backups::replay;
+use super::single_member::{count_members, warn_if_unintended};
 use crate::args::{Command, CommandError, Flag, Matches, exit, option, switch};
 use crate::common::{KEY_FILE, KMS, plural, warn_about_reused_revisions};
 use crate::process::memory_tuning;
@@ -113,21 +114,24 @@ const SERVER_FLAGS: [&str; 8] = [
 pub fn run(matches: &Matches) -> Result<String, CommandError> {
     let source = parse_source(matches).map_err(CommandError::Usage)?;
     let config = config(matches).map_err(CommandError::Usage)?;
-    super::single_member::warn_if_unintended(matches, &source.file);
     let is_replica = matches.try_is_on("replica").map_err(CommandError::Usage)?;
     if is_replica && source.bump_revision > 0 {
         return Err(CommandError::Usage(format!("--replica and --{BUMP} are mutually exclusive")));
     }
     check_kind_of_source(matches, &source).map_err(CommandError::Failed)?;
     let Some(from) = matches.value("from") else {
-        return Ok(format_summary(&restore(&config, &source, is_replica)?));
+        let restored = restore(&config, &source, is_replica)?;
+        warn_if_unintended(matches, count_members(&source.file, &config.encryption));
+        return Ok(format_summary(&restored));
     };
     let mut restore_point = String::new();
     let restored = replayed_restore::restore(&config, source.bump_revision, is_replica, |files| {
         let workspace = Workspace::new(files.clone(), files.path());
         let replayed = replay(from, matches.value("at"), &config.encryption, workspace)?;
         restore_point = replayed.to_string();
-        Ok(replayed.state.into_loaded())
+        let state = replayed.state.into_loaded();
+        warn_if_unintended(matches, Some(state.applied_state.membership.nodes().count()));
+        Ok(state)
     });
     let restored = restored.map_err(CommandError::failed)?;
     warn_unless_bumped(&restored, &source, is_replica);

@@ -2,22 +2,26 @@
 
 use std::path::Path;
 
+use kelson::config::Encryption;
 use kelson::internal::storage::etcd_snapshot::SnapshotReader;
+use kelson::internal::storage::fs::encrypted::disk_for;
 
 use crate::args::Matches;
 
-/// Warns if `--initial-cluster` is missing, although the snapshot `file` lists several members.
-pub fn warn_if_unintended(matches: &Matches, file: &Path) {
-    if matches.value("initial-cluster").is_some() {
-        return;
-    }
-    let members = file.is_file().then(|| SnapshotReader::open(file).and_then(|file| file.members()));
-    let is_suspect = match members {
-        Some(Ok(members)) if !members.is_empty() => members.len() > 1,
-        // The members of a backup are not known yet, and the restore reports an unreadable file.
-        _ => ["name", "initial-advertise-peer-urls"].iter().any(|flag| matches.value(flag).is_some()),
-    };
-    if is_suspect {
+/// Returns the number of members that a snapshot file lists, or `None` if that is unknown.
+pub fn count_members(file: &Path, encryption: &Encryption) -> Option<usize> {
+    // Keys may come from a pipe, which can be read only once.
+    let is_rereadable = encryption.key_file.as_ref().is_none_or(|path| path.is_file());
+    let disk = is_rereadable.then(|| disk_for(encryption))?.ok()?;
+    let reader = SnapshotReader::open_on(&*disk, file).ok()?;
+    Some(reader.members().ok()?.len()).filter(|&count| count > 0)
+}
+
+/// Warns if `--initial-cluster` is missing, although the source had several members. If their number
+/// is unknown, the flags of one member count as a sign of several.
+pub fn warn_if_unintended(matches: &Matches, member_count: Option<usize>) {
+    let names_member = ["name", "initial-advertise-peer-urls"].iter().any(|flag| matches.value(flag).is_some());
+    if matches.value("initial-cluster").is_none() && member_count.map_or(names_member, |count| count > 1) {
         eprintln!(
             "warning: without --initial-cluster, this member becomes the only member of its cluster, whatever flags \
              it starts with. To restore several members, give each restore the same --initial-cluster"
