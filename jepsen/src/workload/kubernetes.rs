@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use super::compactor::Compactor;
 use super::script::{Script, Step, unchanged};
 use crate::history::op::{Delete, Op, Range, Request, Txn, prefix_end};
 use crate::rng::Rng;
@@ -15,19 +16,17 @@ pub const PREFIX: &str = "/registry/pods/";
 const OBJECTS: u64 = 40;
 /// Page size of a list.
 const PAGE: i64 = 7;
-/// Client 0 compacts once per this many requests.
+/// Client 0 compacts at least once per this many requests.
 const COMPACT_EVERY: u64 = 60;
-/// Number of revisions that a compaction retains.
+/// Maximum number of revisions that a compaction retains.
 const RETAINED_REVISIONS: i64 = 150;
 
 /// A client that acts like kube-apiserver.
 pub struct Kubernetes {
-    process: u32,
+    compactor: Option<Compactor>,
     rng: Rng,
-    sent: u64,
     known: BTreeMap<String, i64>,
     head: i64,
-    compacted: i64,
     /// The start key and revision of the next page.
     page: Option<(String, i64)>,
 }
@@ -35,13 +34,13 @@ pub struct Kubernetes {
 impl Kubernetes {
     /// Creates the script of one client.
     pub fn new(process: u32, rng: Rng) -> Self {
-        Self { process, rng, sent: 0, known: BTreeMap::new(), head: 0, compacted: 0, page: None }
+        let compactor = (process == 0).then(|| Compactor::new(PREFIX, COMPACT_EVERY, RETAINED_REVISIONS));
+        Self { compactor, rng, known: BTreeMap::new(), head: 0, page: None }
     }
 }
 
 impl Script for Kubernetes {
     fn next(&mut self, id: u64, _: u64) -> Step {
-        self.sent += 1;
         let list = |key: String, revision| Range {
             key,
             end: Some(prefix_end(PREFIX)),
@@ -52,10 +51,8 @@ impl Script for Kubernetes {
         if let Some((key, revision)) = self.page.take() {
             return Step::Send(Request::Range(list(key, revision)));
         }
-        let target = self.head - RETAINED_REVISIONS;
-        if self.process == 0 && self.sent.is_multiple_of(COMPACT_EVERY) && target > self.compacted.max(1) {
-            self.compacted = target;
-            return Step::Send(Request::Compact(target));
+        if let Some(request) = self.compactor.as_mut().and_then(|compactor| compactor.next(self.head)) {
+            return Step::Send(request);
         }
         let key = format!("{PREFIX}ns-{}/pod-{:02}", self.rng.below(3), self.rng.below(OBJECTS));
         let guard = vec![unchanged(&key, self.known.get(&key).copied().unwrap_or(0))];

@@ -3,6 +3,7 @@
 
 pub mod append;
 pub mod bank;
+mod compactor;
 pub mod expiring;
 pub mod kubernetes;
 pub mod lease;

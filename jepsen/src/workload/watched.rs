@@ -1,6 +1,7 @@
 //! The writers of the watch workload: puts, deletes and multi-event transactions over a few
 //! prefixes, and compactions.
 
+use super::compactor::Compactor;
 use super::script::{Script, Step};
 use crate::history::op::{Compare, Delete, Expected, Kv, Op, Put, Range, Relation, Request, SortBy, Txn, prefix_end};
 use crate::rng::Rng;
@@ -11,9 +12,9 @@ pub const PREFIX: &str = "w/";
 pub const GROUPS: [&str; 3] = ["a", "b", "c"];
 /// Keys per group.
 const KEYS: u64 = 12;
-/// Client 0 compacts once per this many requests.
+/// Client 0 compacts at least once per this many requests.
 const COMPACT_EVERY: u64 = 50;
-/// Number of revisions that a compaction retains.
+/// Maximum number of revisions that a compaction retains.
 const RETAINED_REVISIONS: i64 = 60;
 /// One put in this many is large, so that watch responses are fragmented.
 const LARGE_ONE_IN: u64 = 300;
@@ -22,11 +23,9 @@ const LARGE: usize = 400_000;
 
 /// A writer of the watch workload.
 pub struct Watched {
-    process: u32,
+    compactor: Option<Compactor>,
     rng: Rng,
-    sent: u64,
     head: i64,
-    compacted: i64,
     /// A recently written key-value pair, used to build comparisons.
     seen: Option<Kv>,
 }
@@ -34,7 +33,8 @@ pub struct Watched {
 impl Watched {
     /// Creates the script of one client.
     pub fn new(process: u32, rng: Rng) -> Self {
-        Self { process, rng, sent: 0, head: 0, compacted: 0, seen: None }
+        let compactor = (process == 0).then(|| Compactor::new(PREFIX, COMPACT_EVERY, RETAINED_REVISIONS));
+        Self { compactor, rng, head: 0, seen: None }
     }
 
     fn key(&mut self) -> String {
@@ -79,19 +79,8 @@ impl Watched {
 
 impl Script for Watched {
     fn next(&mut self, id: u64, _: u64) -> Step {
-        self.sent += 1;
-        let behind = self.sent % COMPACT_EVERY;
-        if self.process == 0 && self.compacted > 0 && behind >= COMPACT_EVERY - 2 {
-            // The last compaction has had time to finish. Read just below its revision, which must
-            // fail, and then at its revision, which must succeed.
-            let end = Some(prefix_end(PREFIX));
-            let revision = self.compacted - i64::from(behind == COMPACT_EVERY - 2);
-            return Step::Send(Request::Range(Range { key: PREFIX.into(), end, revision, ..Range::default() }));
-        }
-        let target = self.head - RETAINED_REVISIONS;
-        if self.process == 0 && self.sent.is_multiple_of(COMPACT_EVERY) && target > self.compacted.max(1) {
-            self.compacted = target;
-            return Step::Send(Request::Compact(target));
+        if let Some(request) = self.compactor.as_mut().and_then(|compactor| compactor.next(self.head)) {
+            return Step::Send(request);
         }
         let key = self.key();
         let value =
