@@ -311,6 +311,10 @@ impl Template {
         for (flag, file) in launch.tls.iter().flat_map(Files::flags) {
             command.arg(flag).args(file);
         }
+        // kelson rejects a flag whose variable is also set.
+        for (flag, _) in launch.arguments.iter().filter_map(|argument| argument.strip_prefix("--")?.split_once('=')) {
+            command.env_remove(format!("KELSON_{}", flag.to_uppercase().replace('-', "_")));
+        }
         command.args(storage_flags).args(&self.arguments).args(&launch.arguments);
         command
     }

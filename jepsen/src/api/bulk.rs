@@ -20,9 +20,10 @@ const BATCH_KEYS: usize = 120;
 /// Versions of one key. etcd sends at most 1,000 revisions per watch response.
 pub const VERSIONS: usize = 1100;
 /// The number of equal puts in a row, which the driver sends at once.
-const CONCURRENT_PUTS: usize = 8;
-/// Writes of about 1 MiB, which push the older records out of a server's memory.
-const LARGE_WRITES: usize = 14;
+const CONCURRENT_PUTS: usize = 20;
+/// Writes of about 1 MiB, which push older records out of a small cache. Together they stay below
+/// kelson's default flush size, so that a member can replay all of them.
+const LARGE_WRITES: usize = 10;
 /// The lease of a quarter of the keys.
 pub const LEASE: i64 = 1001;
 
@@ -54,7 +55,10 @@ pub fn grow(random: &mut Random) -> Vec<Request> {
     let mut order: Vec<usize> = (0..KEYS).collect();
     order[KEYS / 4..].sort_by_cached_key(|_| random.next());
     for batch in order.chunks(BATCH_KEYS) {
-        let puts = batch.iter().map(|&at| put(key(at), cold(random.below(KEYS)), if at % 4 == 0 { LEASE } else { 0 }));
+        let puts = batch.iter().map(|&at| {
+            let value = if at % 10 == 0 { placeholder(random, 500 + at / 4) } else { cold(random.below(KEYS)) };
+            put(key(at), value, if at % 4 == 0 { LEASE } else { 0 })
+        });
         requests.push(Request::Txn(txn(puts.map(Op::RequestPut))));
     }
     for count in 0..LARGE_WRITES {

@@ -218,6 +218,17 @@ impl Generator {
         self.replace_if_harmful(request, model)
     }
 
+    /// Returns a random range, or a transaction that only compares.
+    pub fn read(&mut self, model: &Model) -> Request {
+        self.requests.now = Now { revision: model.store.revision(), compacted: model.store.oldest() };
+        let mut request = match self.random().percent(60) {
+            true => Request::Range(self.requests.range()),
+            false => Request::Txn(pb::TxnRequest { compare: vec![self.requests.compare()], ..Default::default() }),
+        };
+        boundaries::aim(self.random(), &mut request, model);
+        request
+    }
+
     /// Replaces a request that would delete much of the large state or could crash etcd.
     pub fn replace_if_harmful(&mut self, request: Request, model: &Model) -> Request {
         let mut after = model.clone();
@@ -448,11 +459,11 @@ impl Generator {
     }
 }
 
-fn alarm(action: AlarmAction, kind: AlarmType, member_id: u64) -> Request {
+pub fn alarm(action: AlarmAction, kind: AlarmType, member_id: u64) -> Request {
     Request::Alarm(pb::AlarmRequest { action: action.into(), member_id, alarm: kind.into() })
 }
 
-fn set_auth(is_enabled: bool) -> Request {
+pub fn set_auth(is_enabled: bool) -> Request {
     if is_enabled { Request::AuthEnable(Default::default()) } else { Request::AuthDisable(Default::default()) }
 }
 

@@ -13,7 +13,8 @@ pub struct Members {
 }
 
 impl Members {
-    /// Fails if a removed member returns, a voter becomes a learner, or a name or URL changes.
+    /// Fails if a removed member returns, a voter becomes a learner, or a started member's name or
+    /// URL changes.
     pub fn observe(&mut self, list: &[pb::Member]) -> Result<(), String> {
         if let Some(member) = list.iter().find(|member| self.removed.contains(&member.id)) {
             return Err(format!(
@@ -28,7 +29,8 @@ impl Members {
             };
             let is_published = !old.client_ur_ls.is_empty();
             let is_renamed = is_published && (&old.name, &old.client_ur_ls) != (&new.name, &new.client_ur_ls);
-            if is_renamed || old.peer_ur_ls != new.peer_ur_ls || new.is_learner && !old.is_learner {
+            let is_moved = is_published && old.peer_ur_ls != new.peer_ur_ls;
+            if is_renamed || is_moved || new.is_learner && !old.is_learner {
                 let fields = differences(&Value::of_message("Member", new), &Value::of_message("Member", &old));
                 return Err(format!("members[{}].{} as in an earlier list", old.id, fields[0]));
             }

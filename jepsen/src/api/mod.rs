@@ -8,6 +8,7 @@
 mod auth_requests;
 mod boundaries;
 mod bulk;
+mod changes;
 mod checker;
 mod display;
 mod driver;
@@ -26,8 +27,9 @@ mod tests;
 mod transport;
 mod values;
 
+pub use self::changes::{Action, Round};
 pub use self::checker::{Checker, Failure, HORIZON};
-pub use self::driver::{Driver, Scenario};
+pub use self::driver::{Driver, HeldWatch, Scenario};
 pub use self::generator::{ALARM_MEMBERS, ROOT_PASSWORD};
 pub use self::message::{Outcome, Record, Request, Response};
 pub use self::support::{BUILT_IN_KEYS, NO_VERSIONS, is_new_store, is_unsupported};

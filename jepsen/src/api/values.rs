@@ -34,9 +34,13 @@ pub fn padded_len(value: &[u8]) -> usize {
 
 fn pad(value: &mut Bytes) {
     let Some((seed, bytes)) = parse(value) else { return };
-    let (mut random, mut period) = (Random::new(seed), value[..PLACEHOLDER_BYTES].to_vec());
+    // Half of the values resemble each other and use few letters, so that a server compresses them.
+    let is_compressible = seed.is_multiple_of(2);
+    let mut random = Random::new(if is_compressible { seed % 16 } else { seed });
+    let mask = if is_compressible { 0x4747_4747_4747_4747 } else { u64::MAX };
+    let mut period = value[..PLACEHOLDER_BYTES].to_vec();
     while period.len() < bytes.min(PERIOD_BYTES) {
-        period.extend_from_slice(&random.next().to_le_bytes());
+        period.extend_from_slice(&(random.next() & mask).to_le_bytes());
     }
     period.truncate(PERIOD_BYTES);
     *value = Bytes::from(period.repeat(bytes.div_ceil(PERIOD_BYTES))).slice(..bytes);

@@ -72,6 +72,9 @@ pub struct Finding {
     pub checked: u64,
     /// Descriptions of the checks that could not be decided.
     pub undecided: Vec<String>,
+    /// Descriptions of the checks that this server or cluster does not allow.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub omitted: Vec<String>,
     /// The first anomaly of each type, followed by repetitions up to `ANOMALIES_MAX`.
     pub anomalies: Vec<Anomaly>,
     /// Total number of anomalies.
@@ -81,8 +84,15 @@ pub struct Finding {
 impl Finding {
     /// Creates an empty, valid result.
     pub fn new(checker: &'static str) -> Self {
-        let (undecided, anomalies) = (Vec::new(), Vec::new());
-        Self { checker, judgement: Judgement::Valid, checked: 0, undecided, anomalies, anomaly_count: 0 }
+        Self {
+            checker,
+            judgement: Judgement::Valid,
+            checked: 0,
+            undecided: Vec::new(),
+            omitted: Vec::new(),
+            anomalies: Vec::new(),
+            anomaly_count: 0,
+        }
     }
 
     /// Records an anomaly that involves `operations`.
@@ -111,6 +121,7 @@ impl Finding {
     /// Adds the result of the same checker on another part of the history.
     pub fn merge(&mut self, other: Self) {
         self.checked += other.checked;
+        self.omitted.extend(other.omitted);
         self.anomaly_count += other.anomaly_count - other.anomalies.len() as u64;
         other.anomalies.into_iter().for_each(|anomaly| self.add(anomaly));
         other.undecided.into_iter().for_each(|why| self.undecided(why));
@@ -161,6 +172,8 @@ impl Finding {
             "permissions" => "linearizable authorization",
             "members" => "election safety",
             "migration" => "continuity across a cutover",
+            "once" => "exactly-once writes",
+            "pairs" => "each change before each rebuild",
             "calm" => "leader stability",
             "liveness" => "availability after faults",
             "support" => "all of etcd's API",
@@ -190,12 +203,12 @@ impl std::fmt::Display for Finding {
                 to.write_str(&anomaly.details.replace('\n', "\n    "))?;
             }
         }
-        for why in self.undecided.iter().take(3) {
+        for why in self.undecided.iter().take(4) {
             // The result stays valid if an exact checker covers the same property. See `judge`.
             let does_not_count = if self.judgement == Judgement::Valid { " (covered by another checker)" } else { "" };
             write!(to, "\n    unknown{does_not_count}: {why}")?;
         }
-        Ok(())
+        self.omitted.iter().try_for_each(|what| write!(to, "\n    not checked: {what}"))
     }
 }
 

@@ -2,8 +2,8 @@
 
 use super::finding::{Finding, Judgement};
 use super::{
-    api, append, calm, context, counterexample, lease, liveness, lock, members, migration, permissions, reflector,
-    revisions, search, served, set, support, totals, watch, wr,
+    api, append, calm, context, counterexample, lease, liveness, lock, members, migration, once, pairs, permissions,
+    reflector, revisions, search, served, set, support, totals, watch, wr,
 };
 use crate::decoded::Value;
 use crate::history::files::History;
@@ -68,6 +68,13 @@ pub fn judge(history: &History) -> Vec<Finding> {
         finding.undecided("the history contains nothing for this checker");
     }
     findings.extend(support::check(history));
+    if let Some(pairs) = &history.plan.pairs {
+        findings.push(once::check(ops));
+        // A run that stopped at a failure lacks the later pairs for that reason alone.
+        if worst(&findings) != Judgement::Invalid {
+            findings.push(pairs::check(pairs));
+        }
+    }
     accept_unknown_search(&mut findings);
     findings
 }

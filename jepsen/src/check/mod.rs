@@ -19,7 +19,9 @@ pub mod members;
 pub mod migration;
 #[cfg(test)]
 mod mutation_tests;
+pub mod once;
 pub mod order;
+pub mod pairs;
 pub mod permissions;
 pub mod reflector;
 pub mod revisions;

@@ -48,6 +48,12 @@ impl Client {
         Ok(MemberStatus { member, leader: answer.leader, term: answer.raft_term, revision: revision(answer.header) })
     }
 
+    /// Returns the index of the last Raft entry that the member has applied.
+    pub async fn applied_index(&self) -> Result<u64, Error> {
+        let mut client = self.maintenance();
+        Ok(self.within(client.status(pb::StatusRequest {})).await?.into_inner().raft_applied_index)
+    }
+
     /// Transfers leadership to member `to`. Must be sent to the leader.
     pub async fn move_leader(&self, to: u64) -> Result<(), Error> {
         let mut client = self.maintenance();

@@ -33,6 +33,12 @@ impl Credentials {
         Self { login: Login::of(name), ..self }
     }
 
+    /// Removes the login.
+    #[must_use]
+    pub fn without_user(self) -> Self {
+        Self { login: Login::default(), ..self }
+    }
+
     pub(crate) fn login(&self) -> &Login {
         &self.login
     }

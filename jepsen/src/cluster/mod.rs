@@ -91,6 +91,8 @@ struct Machine {
     may_exit: bool,
     /// The member's `--leader-priority`.
     priority: Option<u64>,
+    /// Flags that override the template's.
+    flags: &'static [&'static str],
 }
 
 /// The members and their network.
@@ -104,8 +106,7 @@ pub struct Cluster {
     resolver: Option<Resolver>,
     pipes_logs: bool,
     has_low_limits: bool,
-    /// True if the server may exit on a full disk. kelson must keep running.
-    exits_when_full: bool,
+    is_kelson: bool,
     /// Each member's certificate files, or `None` without TLS.
     tls: Option<Vec<Files>>,
     /// The credentials of the harness's clients.
@@ -134,7 +135,15 @@ impl Cluster {
             }
             std::fs::create_dir(dir.path().join("data"))?;
             std::fs::File::open(dir.path())?.sync_all()?;
-            hosts.push(Mutex::new(Machine { server: None, fs, dir, joins: false, may_exit: false, priority: None }));
+            hosts.push(Mutex::new(Machine {
+                server: None,
+                fs,
+                dir,
+                joins: false,
+                may_exit: false,
+                priority: None,
+                flags: &[],
+            }));
         }
         let link_delay = Duration::from_millis(options.template.link_delay_ms);
         let place = Network::new(machines, link_delay).context("cannot set up the cluster network")?;
@@ -147,8 +156,8 @@ impl Cluster {
             credentials = Some(credentials.unwrap_or_default().of_user(ROOT));
             template.arguments.extend(template.first_accepted(&[LOW_BCRYPT_COST]));
         }
-        let exits_when_full = !template.is_kelson();
-        if has_low_limits && !exits_when_full {
+        let is_kelson = template.is_kelson();
+        if has_low_limits && is_kelson {
             template.arguments.push(LOW_RESPONSE_BUDGET.into());
         }
         Ok(Self {
@@ -160,7 +169,7 @@ impl Cluster {
             resolver,
             pipes_logs,
             has_low_limits,
-            exits_when_full,
+            is_kelson,
             tls,
             credentials,
         })
@@ -176,9 +185,14 @@ impl Cluster {
         self.template.self_heals()
     }
 
-    /// Returns true if a member may exit when its disk is full.
+    /// Returns true if a member may exit when its disk is full. kelson must keep running.
     pub fn exits_when_full(&self) -> bool {
-        self.exits_when_full
+        !self.is_kelson
+    }
+
+    /// Returns true if the members run kelson.
+    pub fn is_kelson(&self) -> bool {
+        self.is_kelson
     }
 
     /// Returns the number of initial members.
@@ -296,7 +310,7 @@ impl Cluster {
         if self.has_low_limits {
             inside.extend(["prlimit", FILES_MAX, "--"].map(str::to_owned));
         }
-        let mut arguments = Vec::new();
+        let mut arguments: Vec<_> = machine.flags.iter().map(|flag| (*flag).to_owned()).collect();
         arguments.extend(machine.priority.map(|priority| format!("--leader-priority={priority}")));
         arguments.extend((member == self.spare()).then(|| "--spare".to_owned()));
         Launch {
@@ -433,6 +447,11 @@ impl Cluster {
             pipe.unblock()?;
         }
         Ok(true)
+    }
+
+    /// Sets the flags that override the template's from the member's next start on.
+    pub fn set_flags(&self, member: u32, flags: &'static [&'static str]) {
+        self.machine(member).lock().flags = flags;
     }
 
     /// Sets whether the member is allowed to exit.

@@ -18,6 +18,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::op::Op;
+use super::pairs::Pairs;
 use super::stream::{Entry, Log, Stream};
 
 /// A time window in which a fault was active.
@@ -116,6 +117,9 @@ pub struct Plan {
     /// The seconds of the run in which the test machine was overloaded: the harness's own timers
     /// fired late enough for members to miss heartbeats. Deadlines exclude these seconds.
     pub busy: Vec<u64>,
+    /// The changes and rebuilds of the `api` workload.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pairs: Option<Pairs>,
 }
 
 /// Everything that a run records for the checkers.

@@ -8,6 +8,7 @@ pub mod api;
 pub mod files;
 pub mod mixed;
 pub mod op;
+pub mod pairs;
 pub mod stream;
 
 use std::io::{self, Write};

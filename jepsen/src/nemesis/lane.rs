@@ -202,7 +202,7 @@ impl Lane {
         for kind in missing {
             let Some(step) = self.steps.iter().find(|step| step.kind == *kind) else { continue };
             for number in 0..LATE_TRIES_MAX {
-                if tokio::time::Instant::now() > until {
+                if tokio::time::Instant::now() > until || !windows.allows_overtime() {
                     break;
                 }
                 tokio::time::sleep(LATE_WAIT).await;

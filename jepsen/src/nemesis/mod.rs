@@ -18,7 +18,7 @@ pub mod supervisor;
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
@@ -70,13 +70,21 @@ pub struct Windows {
     requests: Arc<Mutex<Vec<Op>>>,
     collected: Arc<AtomicI64>,
     failure: Arc<Mutex<Option<String>>>,
+    is_overtime_canceled: Arc<AtomicBool>,
 }
 
 impl Windows {
     /// Creates an empty set of windows, timed from `started`. `collected` is the revision up to
     /// which the run's collectors have recorded every change.
     pub fn new(started: Instant, collected: Arc<AtomicI64>) -> Self {
-        Self { started, faults: Arc::default(), requests: Arc::default(), collected, failure: Arc::default() }
+        Self {
+            started,
+            faults: Arc::default(),
+            requests: Arc::default(),
+            collected,
+            failure: Arc::default(),
+            is_overtime_canceled: Arc::default(),
+        }
     }
 
     /// Returns the revision up to which all changes are recorded. Compacting up to it hides nothing
@@ -100,7 +108,8 @@ impl Windows {
         self.requests.lock().clone()
     }
 
-    fn now(&self) -> u64 {
+    /// Returns the nanoseconds since the start of the run.
+    pub fn now(&self) -> u64 {
         self.started.elapsed().as_nanos() as u64
     }
 
@@ -129,6 +138,23 @@ impl Windows {
         if let Some(fault) = self.faults.lock().get_mut(number) {
             (fault.end, fault.evidence, fault.effect) = (now, evidence.into(), effect);
         }
+    }
+
+    /// Closes the windows that are still open.
+    pub fn close_all(&self, evidence: &str) {
+        for fault in self.faults.lock().iter_mut().filter(|fault| fault.end == u64::MAX) {
+            fault.end = self.now();
+            fault.evidence = evidence.into();
+        }
+    }
+
+    /// Keeps the lanes from extending a run whose verdict no further fault can change.
+    pub fn cancel_overtime(&self) {
+        self.is_overtime_canceled.store(true, Ordering::Relaxed);
+    }
+
+    fn allows_overtime(&self) -> bool {
+        !self.is_overtime_canceled.load(Ordering::Relaxed)
     }
 
     /// Records the data that power cuts discarded during a window.
@@ -168,7 +194,7 @@ impl Windows {
 
     /// Records a suspected liveness failure that began at `since`, a value of `now`. `name` starts
     /// with [`SUSPECT_PREFIX`].
-    fn suspect(&self, name: String, nodes: &[u32], since: u64, text: impl Into<String>) {
+    pub fn suspect(&self, name: String, nodes: &[u32], since: u64, text: impl Into<String>) {
         let number = self.open(name, nodes);
         self.close(number, text);
         if let Some(fault) = self.faults.lock().get_mut(number) {

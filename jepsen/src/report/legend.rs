@@ -35,6 +35,8 @@ pub fn meaning(checker: &str) -> &'static str {
              hashes."
         }
         "migration" => "The clients changed sides under load, and no resumed watch skipped a write.",
+        "once" => "A put that is in flight during a leader change takes effect at most once, and once if acknowledged.",
+        "pairs" => "Every kind of change was read back after every way of rebuilding a member's state.",
         "calm" => "Elections happen only near a fault that can depose the leader, or while the host is overloaded.",
         "served" => {
             "Under hostile clients, the latency of other clients stays within a fixed multiple of the baseline."

@@ -86,7 +86,14 @@ pub fn render(history: &History, verdict: Verdict, findings: &[Finding], gaps: &
 fn checked(findings: &[Finding]) -> String {
     let mut rows = String::new();
     for finding in findings {
-        let notes = finding.undecided.iter().take(3).map(|why| escape(why)).collect::<Vec<_>>().join("<br>");
+        let notes = finding
+            .undecided
+            .iter()
+            .take(4)
+            .chain(&finding.omitted)
+            .map(|why| escape(why))
+            .collect::<Vec<_>>()
+            .join("<br>");
         row(
             &mut rows,
             &[

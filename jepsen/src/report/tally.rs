@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::api;
 use crate::check::finding::{Finding, Judgement};
 use crate::history::files::{DataLoss, Fault, History};
 use crate::history::op::{Op, Request};
@@ -155,6 +156,7 @@ impl Tally {
                 .collect(),
             ..Self::default()
         };
+        history.api.iter().flatten().for_each(|record| tally.add_api_record(record, plan.base));
         let is_fault = |fault: &&Fault| {
             ![FAILURE_PREFIX, HARNESS, SUSPECT_PREFIX, UNSUPPORTED_PREFIX]
                 .iter()
@@ -170,6 +172,17 @@ impl Tally {
             tally.forgotten.add(&fault.forgotten);
         }
         tally
+    }
+
+    /// Counts a record of the `api` workload, which has neither a revision log nor separate watchers.
+    fn add_api_record(&mut self, record: &api::Record, base: i64) {
+        let api::Outcome::Ok(response) = &record.outcome else { return };
+        self.changes = self.changes.max((response.revision() - base).max(0) as u64);
+        match response {
+            api::Response::WatchCreate(_) => self.streams += 1,
+            api::Response::WatchEvents(watch) => self.watch_events += watch.events.len() as u64,
+            _ => {}
+        }
     }
 
     /// Returns the number of effective faults of all kinds.

@@ -150,6 +150,9 @@ pub async fn run_with_overtime(mut options: Options, overtime: Duration) -> anyh
         dir: dir.clone(),
     };
     let cluster = Arc::new(Cluster::new(options)?);
+    if is_api {
+        super::api::prepare(&cluster);
+    }
     crate::progress::set("starting the members");
     cluster.start_all(START_MAX).await.map_err(|error| template.first_start_error(error))?;
     if link_delay_ms > 0 {

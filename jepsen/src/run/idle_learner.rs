@@ -31,18 +31,22 @@ impl IdleLearner {
         Ok(Self { urls: [first.0, second.0], _sockets: [first.1, second.1] })
     }
 
-    /// Adds the learner, updates its URL, and tries changes that must fail. Returns the URL, or
-    /// `None` if another learner takes the only place.
+    /// Adds the learner and returns its URL.
+    pub async fn add(&self, client: &Client) -> Result<String, Error> {
+        if self.find(&client.members().await?).is_none() {
+            client.add_member(&self.urls[0], true).await?;
+        }
+        Ok(self.urls[0].clone())
+    }
+
+    /// Updates the learner's URL, and tries changes that must fail. Returns the new URL.
     ///
     /// # Errors
-    /// [`Error::Contract`] if an invalid change succeeds.
-    pub async fn add(&self, client: &Client) -> Result<Option<String>, Error> {
-        let ([first, second], members) = (&self.urls, client.members().await?);
-        let id = match self.find(&members) {
-            Some(id) => id,
-            None if members.iter().any(|member| member.learner) => return Ok(None),
-            None => client.add_member(first, true).await?,
-        };
+    /// [`Error::Contract`] if the learner is missing or an invalid change succeeds.
+    pub async fn update(&self, client: &Client) -> Result<String, Error> {
+        let [first, second] = &self.urls;
+        let members = client.members().await?;
+        let id = self.find(&members).ok_or_else(|| Error::Contract("the learner is not listed".into()))?;
         client.update_member(id, second).await?;
         let taken = members.iter().filter(|member| member.id != id).find_map(|member| member.peer_urls.first());
         let taken = taken.ok_or_else(|| Error::Contract("no member has a peer URL".into()))?;
@@ -54,7 +58,7 @@ impl IdleLearner {
         ];
         match invalid.into_iter().find(|(_, result)| result.is_ok()) {
             Some((change, _)) => Err(Error::Contract(format!("the cluster {change}"))),
-            None => Ok(Some(second.clone())),
+            None => Ok(second.clone()),
         }
     }
 

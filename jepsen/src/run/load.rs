@@ -205,7 +205,7 @@ pub async fn record(options: Options, cluster: Option<Arc<Cluster>>) -> anyhow::
     let nodes = clients.len() as u32;
     let own = async |node: u32| Client::connect(&options.endpoints[node as usize], credentials, DEADLINE).await;
 
-    let (stop_api, stop) = tokio::sync::watch::channel(false);
+    let (stop_api, mut api_stopped) = tokio::sync::watch::channel(false);
     let mut api = None;
     if is_api {
         let channels = options.endpoints.iter().map(|url| Client::channel(url, credentials, DEADLINE));
@@ -213,9 +213,7 @@ pub async fn record(options: Options, cluster: Option<Arc<Cluster>>) -> anyhow::
         let mut driver = Driver::new(transport, nodes, options.seed, Checker::new(HORIZON).tolerant().announcing());
         driver.needs_survey = !is_kelson;
         driver.needs_tokens = options.endpoints.iter().any(|url| url.starts_with("https:"));
-        let run =
-            super::api::Run { driver, nodes, rate: options.rate, windows: windows.clone(), cluster, learner_url: None };
-        api = Some(tokio::spawn(run.load(stop)));
+        api = Some(super::api::Run::new(driver, nodes, options.rate, windows.clone(), cluster));
     }
     let pulse = OverloadMonitor::start(run_state.started);
     let mut collectors = JoinSet::new();
@@ -226,6 +224,11 @@ pub async fn record(options: Options, cluster: Option<Arc<Cluster>>) -> anyhow::
         }
         samplers.spawn(sample(own(node).await?, node, run_state.clone()));
     }
+    let time = match &mut api {
+        Some(run) => run.begin(options.time).await?,
+        None => options.time,
+    };
+    let api = api.map(|run| tokio::spawn(run.load(stop_api.clone())));
     let mut readers = JoinSet::new();
     let plans = reader::readers(options.kind, &mut rng.fork(2), options.readers);
     for (number, plan) in (0..).zip(plans) {
@@ -258,8 +261,11 @@ pub async fn record(options: Options, cluster: Option<Arc<Cluster>>) -> anyhow::
     }
 
     let mut monitor = JoinSet::new();
-    monitor.spawn(super::monitor::follow(options.kind, options.time, run_state.clone(), windows.clone()));
-    tokio::time::sleep(options.time).await;
+    monitor.spawn(super::monitor::follow(options.kind, time, run_state.clone(), windows.clone()));
+    tokio::select! {
+        () = tokio::time::sleep(time) => {}
+        _ = api_stopped.changed() => {}
+    }
     stop_nemeses.send_replace(true);
     while let Some(done) = nemeses.join_next().await {
         done.context("a nemesis panicked")?;
@@ -271,12 +277,14 @@ pub async fn record(options: Options, cluster: Option<Arc<Cluster>>) -> anyhow::
         anyhow::bail!("the run could not finish: {why}");
     }
     let mut steps = Vec::new();
+    let mut pairs = None;
     if let Some(task) = api {
         stop_api.send_replace(true);
         let mut run = task.await.context("the api workload panicked")?;
         run.finish().await?;
         // After a mismatch an alarm may remain, so the cluster cannot be expected to take writes.
-        broken = run.driver.checker.failure.is_none();
+        broken = !run.has_failed();
+        pairs = Some(run.pairs);
         steps = run.driver.history;
     }
     let mut ops: Vec<Op> = crate::history::api::operations(&steps).collect();
@@ -295,7 +303,9 @@ pub async fn record(options: Options, cluster: Option<Arc<Cluster>>) -> anyhow::
         ops.extend(wait_for_lease_expiry(&clients, prefix, &run_state).await);
     }
     let asked_from = run_state.now();
-    let finals = match final_reads(&clients, options.kind, &run_state, healed).await {
+    // A member that made the `api` workload fail may be down.
+    let readable = if is_api && !broken { &[] } else { &clients[..] };
+    let finals = match final_reads(readable, options.kind, &run_state, healed).await {
         Ok(finals) => finals,
         Err(silent) => {
             let is_busy = pulse.end().iter().any(|second| (second + 1) * SECOND > asked_from);
@@ -351,6 +361,7 @@ pub async fn record(options: Options, cluster: Option<Arc<Cluster>>) -> anyhow::
         sha256: options.sha256,
         disk_model: String::new(),
         busy: pulse.end(),
+        pairs,
     };
     // The checkers need the complete revision log. A gap is a harness failure unless a member
     // skipped the revision or stalled, which is an anomaly in itself.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use serde::Serialize;
@@ -33,7 +33,7 @@ const PIPELINED_CLIENTS: u32 = 8;
 /// A fixed suite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Suite {
-    /// Fourteen runs of 20 to 40 s.
+    /// Fourteen runs of 20 to 60 s.
     Smoke,
     /// Every workload with five seeds, on three and five members, with random subsets of the
     /// faults. Four more runs have only a degraded environment.
@@ -149,7 +149,7 @@ impl Suite {
                 Entry { installs: true, ..entry(Kind::Watch, 3, &[Pause, Kill, Isolate, Compact], 40, 11) },
                 entry(Kind::Register, 3, &[LongWork, Unread, Flood], 40, 12),
                 degraded(Kind::Register, 3, 20, 13),
-                entry(Kind::Api, 3, &[Kill, PowerCut, Member, Partition], 25, 14),
+                entry(Kind::Api, 3, &[Kill, PowerCut, Member, Partition], 60, 14),
             ],
             Self::Nightly => {
                 let mut all = Vec::new();
@@ -242,9 +242,15 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
     entries.iter_mut().for_each(|entry| entry.time = options.each.unwrap_or(entry.time));
     let count = entries.len();
     let kinds: BTreeSet<Nemesis> = entries.iter().flat_map(|entry| entry.kinds.iter().copied()).collect();
+    let started = Instant::now();
     for (number, entry) in chosen(entries, &options.only)? {
         let out = dir.join(&format!("{number:02}-{}-{}", entry.workload.name(), entry.members));
-        println!("\nrun {number} of {count}");
+        println!(
+            "\nrun {number} of {count}, after {} s: {} for {:?}",
+            started.elapsed().as_secs(),
+            entry.workload.name(),
+            entry.time
+        );
         one(&options.template, options.directories, &entry, out).await?;
     }
     let verdict = conclude(&dir)?;

@@ -6,6 +6,7 @@
 
 mod partial;
 mod scenarios;
+mod script;
 mod watches;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -14,6 +15,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
 pub use self::scenarios::Scenario;
+pub use self::script::HeldWatch;
 use super::auth_requests::ROOT;
 use super::checker::Checker;
 use super::errors;
@@ -25,7 +27,7 @@ use crate::proto::etcdserverpb as pb;
 
 /// Request timeout.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// Request timeout while the state is large.
+/// Request timeout while the state is large, or while no random fault can explain a delay.
 const LARGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout of the read that opens a session. It is short, because other members may be available.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -39,6 +41,8 @@ const SESSION_REQUESTS: usize = 25;
 const SETUP_REQUESTS_MAX: usize = 32;
 /// Concurrent requests in a burst, which a server may apply as one batch.
 const BURST_REQUESTS: usize = 3;
+/// Maximum number of reads in flight.
+const CONCURRENT_READS_MAX: usize = 32;
 /// Maximum number of requests between creating a watch and reading its events.
 const WATCHED_REQUESTS_MAX: usize = 12;
 /// With this many indeterminate writes, the driver avoids those that enlarge the checker's search.
@@ -69,6 +73,12 @@ pub struct Driver {
     next_id: u64,
     /// Sends anonymous requests as root instead, because a TLS certificate would name a user.
     pub needs_tokens: bool,
+    /// True while no nemesis runs. The driver then waits longer, and overlaps its reads.
+    pub is_scripted: bool,
+    /// A member that gets no sessions, because the script has cut it off.
+    pub avoided: Option<u32>,
+    /// Further requests of each read-back, with their users.
+    pub probes: Vec<(String, Request)>,
     /// The steps so far. The caller may drain them.
     pub history: Vec<Vec<Record>>,
     /// The checker, which has seen all steps.
@@ -93,6 +103,9 @@ impl Driver {
             tokens: BTreeMap::new(),
             next_id: FIRST_ID,
             needs_tokens: false,
+            is_scripted: false,
+            avoided: None,
+            probes: Vec::new(),
             history: Vec::new(),
             checker,
             needs_survey: false,
@@ -161,8 +174,8 @@ impl Driver {
     }
 
     async fn next_node(&mut self) {
-        let (node, at) =
-            (0..).zip(self.available_at.iter().copied()).min_by_key(|(_, at)| *at).expect("a cluster has members");
+        let members = (0..).zip(self.available_at.iter().copied()).filter(|(node, _)| Some(*node) != self.avoided);
+        let (node, at) = members.min_by_key(|(_, at)| *at).expect("a cluster has members");
         sleep_until(at).await;
         // An etcd member that learns of a change from a snapshot keeps its tokens.
         self.tokens.remove(REVOKED);
@@ -246,11 +259,33 @@ impl Driver {
     }
 
     async fn read_back(&mut self) -> Option<()> {
-        for (user, request) in self.generator.read_back(self.checker.model()) {
-            self.perform(&user, request, 0).await?;
-        }
+        let mut requests = self.generator.read_back(self.checker.model());
+        requests.extend(self.probes.iter().cloned());
+        self.perform_all(&requests).await?;
         self.barrier().await?;
         self.unverified.remove(&self.node);
+        Some(())
+    }
+
+    /// Sends the requests in order. A user's consecutive reads overlap if nothing can change the
+    /// state meanwhile, so each is still a step of its own.
+    async fn perform_all(&mut self, requests: &[(String, Request)]) -> Option<()> {
+        let may_overlap = self.is_scripted && self.checker.indeterminate().next().is_none();
+        let is_read = |request: &Request| {
+            !request.may_write() && !request.is_served_by_leader() && !matches!(request, Request::WatchCreate(_))
+        };
+        let groups = requests.chunk_by(|a, b| may_overlap && a.0 == b.0 && is_read(&a.1) && is_read(&b.1));
+        for group in groups.flat_map(|group| group.chunks(CONCURRENT_READS_MAX)).collect::<Vec<_>>() {
+            if let [(user, request)] = group {
+                self.perform(user, request.clone(), 0).await?;
+                continue;
+            }
+            let user = self.log_in(&group[0].0).await?;
+            let reads: Vec<_> = group.iter().map(|(_, read)| read.clone()).collect();
+            for record in self.call_concurrently(user, &reads).await {
+                self.commit(vec![record])?;
+            }
+        }
         Some(())
     }
 
@@ -262,16 +297,23 @@ impl Driver {
     }
 
     async fn send_concurrently(&mut self, user: &str, requests: &[Request]) -> Option<()> {
+        let step = self.call_concurrently(user, requests).await;
+        self.commit(step)
+    }
+
+    async fn call_concurrently(&self, user: &str, requests: &[Request]) -> Vec<Record> {
         let requests =
             &Vec::from_iter(requests.iter().filter_map(|request| self.checker.support.adapt(request.clone())));
-        let (start, deadline, mut step) = (self.now(), Instant::now() + self.timeout(), Vec::new());
+        let start = self.now();
+        let deadline = Instant::now() + self.timeout();
+        let mut step = Vec::new();
         let open = |request| Stream::open(&self.transport, self.node, self.tokens.get(user).cloned(), request);
         let streams: Vec<_> = requests.iter().map(open).collect();
         for (request, mut stream) in requests.iter().zip(streams) {
             let outcome = stream.outcome(request, 0, deadline - Instant::now()).await;
             step.push(Record { start, ..self.record(user, request.clone(), outcome) });
         }
-        self.commit(step)
+        step
     }
 
     /// Sends any request. A watch stays open for `watched` further requests.
@@ -324,7 +366,7 @@ impl Driver {
     }
 
     fn timeout(&self) -> Duration {
-        if self.generator.is_large { LARGE_TIMEOUT } else { TIMEOUT }
+        if self.generator.is_large || self.is_scripted { LARGE_TIMEOUT } else { TIMEOUT }
     }
 
     /// Updates the session's state from a step, and checks the step.

@@ -4,17 +4,19 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-use super::{BACKOFF, Driver, Generator, Outcome, Phase, ROOT, Request, Response, Stream, pb};
+use super::{Driver, Generator, Outcome, Phase, ROOT, Request, Response, Stream, pb};
 use crate::api::bulk;
 use crate::api::model::{TTL_MAX_SECONDS, waiter_key};
 use crate::proto::{v3electionpb as election, v3lockpb as lock};
 
 /// The time for which a second session must stay blocked.
 const BLOCKED_TIME: Duration = Duration::from_millis(100);
-/// The shortest TTL that etcd grants with its default election timeout.
-const EXPIRY_TTL_SECONDS: i64 = 2;
+/// Sessions in [`Scenario::Random`].
+const RANDOM_SESSIONS: usize = 4;
+/// Further reads after each of them. They overlap, and so cost little time.
+const RANDOM_READS: usize = 32;
 /// Random requests in [`Scenario::Churn`].
 const CHURN_REQUESTS: usize = 80;
 /// Sessions under each alarm in [`Scenario::Alarms`].
@@ -24,7 +26,7 @@ const ALARM_SESSIONS: usize = 3;
 #[derive(Clone, Copy, Debug)]
 pub enum Scenario {
     /// Repeats the requests that were not served. Under faults, one that always fails or hangs is
-    /// merely indeterminate. It must precede the other scenarios.
+    /// merely indeterminate.
     Retry,
     /// Builds the large state, and keeps random requests from deleting or compacting it.
     Grow,
@@ -38,16 +40,18 @@ pub enum Scenario {
     Access,
     /// Random requests meet each alarm, which a short run may otherwise never raise under load.
     Alarms,
-    /// A lease expires while auth is enabled.
-    Expire,
+    /// A fixed number of random requests in a new phase.
+    Random,
 }
 
 impl Driver {
     /// Runs a scenario, again if a request is not served. Returns false if no attempt that started
     /// within `limit` completed.
     pub async fn play(&mut self, scenario: Scenario, limit: Duration) -> bool {
-        self.generator.phase =
-            Phase { has_auth: matches!(scenario, Scenario::Access | Scenario::Expire), ..Phase::default() };
+        match scenario {
+            Scenario::Random => self.generator.next_phase(),
+            _ => self.generator.phase = Phase { has_auth: matches!(scenario, Scenario::Access), ..Phase::default() },
+        }
         self.phase_ends = Instant::now();
         let mut deadline = Instant::now() + limit;
         let is_growing = matches!(scenario, Scenario::Grow);
@@ -78,7 +82,7 @@ impl Driver {
                 Scenario::Access => self.access().await,
                 Scenario::Alarms => self.alarms().await,
                 Scenario::Contend => self.contend().await,
-                Scenario::Expire => self.expire(deadline).await,
+                Scenario::Random => self.random_phase().await,
             };
             if done.is_some() {
                 return true;
@@ -189,27 +193,19 @@ impl Driver {
     }
 
     /// Tells the checker that the server may apply `request` by itself from now on.
-    fn allow(&mut self, request: Request) {
+    pub(super) fn allow(&mut self, request: Request) {
         let outcome = Outcome::Indeterminate("implicit: the server may do this by itself".into());
         self.check(vec![self.record("", request, outcome)]);
     }
 
-    /// Waits only for the expiry. The `lease` workload checks its time.
-    async fn expire(&mut self, deadline: Instant) -> Option<()> {
-        let id = self.grant(TTL_MAX_SECONDS).await?;
-        let (revoke, key) = (Request::LeaseRevoke(pb::LeaseRevokeRequest { id }), waiter_key(b"expiring", id));
-        // The second grant of an ID must not inherit the deadline of the first.
-        self.send(ROOT, revoke.clone()).await?;
-        let granted = self.send(ROOT, Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl: EXPIRY_TTL_SECONDS })).await;
-        self.allow(revoke);
-        granted?;
-        self.send(ROOT, Request::Put(pb::PutRequest { key: key.clone(), lease: id, ..Default::default() })).await?;
-        while self.checker.model().store.get(&key).is_some() {
-            (Instant::now() < deadline).then_some(())?;
-            sleep(BACKOFF).await;
-            self.send(ROOT, Request::Range(pb::RangeRequest { key: key.clone(), ..Default::default() })).await?;
+    async fn random_phase(&mut self) -> Option<()> {
+        for _ in 0..RANDOM_SESSIONS {
+            self.random_requests().await?;
+            let reads: [_; RANDOM_READS] =
+                std::array::from_fn(|_| (ROOT.to_owned(), self.generator.read(self.checker.model())));
+            self.perform_all(&reads).await?;
         }
-        self.barrier().await
+        self.read_back().await
     }
 
     async fn contend(&mut self) -> Option<()> {
