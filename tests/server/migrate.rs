@@ -864,7 +864,7 @@ async fn verify_reports_corrupt_files_and_diverged_members() {
     client.put("/marked/one", b"1", 0).await;
     let last = client.put("/more/two", b"2", 0).await;
     text(KELSON, &["snapshot", "save", &file, "--endpoints", &member.url]);
-    text(KELSON, &["snapshot", "restore", &file, "--data-dir", &second]);
+    text(KELSON, &["snapshot", "restore", &file, "--data-dir", &second, "--initial-cluster-token=copy"]);
     let other = Member::start(KELSON, &second, None).await;
     let both = format!("{},{}", member.url, other.url);
     let compare = ["verify", "--endpoints", &both];
