@@ -181,6 +181,8 @@ async fn history_crosses_deletions_and_starts_at_the_compaction() {
         let lines = shell.json("history a 5 6").await;
         assert_eq!(lines[0], json!({ "type": "delete", "revision": 5 }));
         assert_eq!((&lines[1]["kv"]["value"], lines.len()), (&json!("Mw=="), 3));
+        compact(&member, 5).await;
+        assert_eq!(shell.json("history a 5 6").await, lines);
     }
 }
 

@@ -77,10 +77,11 @@ async fn list_cluster(client: &Client, query: &Query, mut list: List) -> Result<
     if let Server::Etcd { used_bytes } = server::identify(client).await?
         && !query.allows_stall
     {
-        if keys.is_single() {
+        let is_large = used_bytes.is_none_or(|bytes| bytes > ETCD_WATCH_BYTES_MAX);
+        if keys.is_single() && (is_large || !search::may_miss_deletion(client, keys, first).await?) {
             return list_by_search(client, query, first, last, list).await;
         }
-        if used_bytes.is_none_or(|bytes| bytes > ETCD_WATCH_BYTES_MAX) {
+        if is_large {
             return Err(failure(
                 "--prefix needs a watch, and etcd accepts no write while it reads its history for one: name a single \
                  key, pass --from with a snapshot file, or pass --allow-stall with a recent FROM",

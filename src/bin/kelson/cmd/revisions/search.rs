@@ -24,6 +24,13 @@ pub(super) struct Found {
     pub first: i64,
 }
 
+/// Returns true if the key may have been deleted in the very revision of the last compaction. Only a
+/// watch shows that deletion, whose value is gone.
+pub(super) async fn may_miss_deletion(client: &Client, key: &Keys, first: i64) -> Result<bool, ExitError> {
+    let is_oldest = first > 1 && live::is_compacted(client, key, first - 1).await?;
+    Ok(is_oldest && live::get(client, &key.key, first).await?.is_none())
+}
+
 /// Searches from `last` back to `first`, or until about `probes_max` revisions have been probed.
 pub(super) async fn changes(
     client: &Client,
