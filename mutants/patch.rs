@@ -1,5 +1,5 @@
-//! Applies the patches in this directory to source text, for `build.rs` and `tests/tidy`.
-//! `CONTRIBUTING.md` describes their format.
+// Applies the patches in this directory to source text, for `build.rs` and `tests/tidy`.
+// `CONTRIBUTING.md` describes their format.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -5,35 +5,20 @@
 //! directly, and decodes only enough of each response to validate it. `benches/run` runs it
 //! against kelson and etcd side by side.
 
-#[path = "load/client.rs"]
 mod client;
-#[path = "load/control_plane.rs"]
 mod control_plane;
-#[path = "load/grpc.rs"]
 mod grpc;
-#[path = "load/histogram.rs"]
 mod histogram;
-#[path = "load/measure.rs"]
 mod measure;
-#[path = "load/objects.rs"]
 mod objects;
-#[path = "load/options.rs"]
 mod options;
-#[path = "load/pod.rs"]
 mod pod;
-#[path = "load/process.rs"]
 mod process;
-#[path = "load/random.rs"]
 mod random;
-#[path = "load/report.rs"]
 mod report;
-#[path = "load/scans.rs"]
 mod scans;
-#[path = "load/tls.rs"]
 mod tls;
-#[path = "load/watchers.rs"]
 mod watchers;
-#[path = "load/wire.rs"]
 mod wire;
 
 use std::io::{IsTerminal, Write};

@@ -17,7 +17,7 @@ pub mod log_pipe;
 pub mod model;
 pub mod nemesis;
 pub mod observe;
-#[path = "../../tests/support/operator/mod.rs"]
+#[path = "../../tests/support/src/operator/mod.rs"]
 pub mod operator;
 pub mod overload;
 pub mod plan;

@@ -23,7 +23,7 @@ mod san_check;
 mod self_signed;
 mod sniff;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 mod verify;
 pub(crate) mod x509;
 

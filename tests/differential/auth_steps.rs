@@ -6,9 +6,9 @@
 
 use kelson::proto::etcdserverpb as pb;
 use prost::Message;
+use test_support::random::Random;
 
 use crate::auth_requests::{ROOT, USERS, auth_request};
-use crate::random::Random;
 use crate::requests::{LEASES, Requests};
 use crate::schema::Schema;
 use crate::step::Step;

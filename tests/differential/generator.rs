@@ -7,10 +7,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kelson::proto::etcdserverpb as pb;
 use serde_json::{Value, json};
+use test_support::random::Random;
 
-use crate::accounts::Accounts;
-use crate::leaders;
-use crate::random::Random;
+use crate::auth_steps::Accounts;
+use crate::elections;
 use crate::requests::{COLD, LEASES, Now, Requests, cold};
 use crate::schema::Schema;
 use crate::step::{OWN_MEMBER, Step};
@@ -140,7 +140,7 @@ impl Generator {
                 self.requests.now.compacted = self.requests.now.compacted.max(compacted);
             }
             Step::Call { method, message } if method == "Election/Campaign" && answer.get("ok").is_some() => {
-                let steps = leaders::in_office(&mut self.requests, message, &answer["ok"]["leader"]);
+                let steps = elections::in_office(&mut self.requests, message, &answer["ok"]["leader"]);
                 steps.into_iter().rev().for_each(|step| self.queue.push_front(step));
             }
             Step::WatchCreate { stream, message } if *stream < STREAMS && answer["canceled"] != true => {
@@ -387,7 +387,7 @@ impl Generator {
         if !self.alarms.is_empty() {
             return self.push("Lease/LeaseLeases", &pb::LeaseLeasesRequest {});
         }
-        let steps = leaders::begin(&self.schema, &mut self.requests);
+        let steps = elections::begin(&self.schema, &mut self.requests);
         self.queue.extend(steps);
     }
 

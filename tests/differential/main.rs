@@ -7,58 +7,36 @@
 //! KELSON_DIFFERENTIAL=1 cargo test --test differential -- --requests 20000 --seed 7
 //! ```
 //!
-//! Permitted differences are listed in `differential/allowed.rs`, and those that depend on timing
-//! in `differential/leases.rs`. The seed reproduces a run.
+//! Permitted differences are listed in `allowed.rs`, and those that depend on timing
+//! in `leases.rs`. The seed reproduces a run.
 //! `--control` compares etcd with itself. `--plant 1000` corrupts one response in a thousand and
 //! fails unless every corruption is detected. `--record FILE` saves the steps and responses for
 //! `recorded.rs`.
 
-#[path = "differential/accounts.rs"]
-mod accounts;
-#[path = "differential/allowed.rs"]
 mod allowed;
-#[path = "differential/auth_requests.rs"]
 mod auth_requests;
-#[path = "support/client.rs"]
+mod auth_steps;
 mod client;
-#[path = "differential/diff.rs"]
 mod diff;
-#[path = "differential/generator.rs"]
+mod elections;
 mod generator;
-#[path = "support/http.rs"]
 mod http;
-#[path = "differential/leaders.rs"]
-mod leaders;
-#[path = "differential/leases.rs"]
 mod leases;
-#[path = "differential/options.rs"]
 mod options;
-#[path = "../src/api/gateway/paths.rs"]
-mod paths;
-#[path = "common/port.rs"]
-mod port;
-#[path = "support/process.rs"]
-mod process;
-#[path = "support/random.rs"]
-mod random;
-#[path = "differential/requests.rs"]
+mod planted;
 mod requests;
-#[path = "differential/run.rs"]
 mod run;
-#[path = "support/schema.rs"]
 mod schema;
-#[path = "support/session.rs"]
 mod session;
-#[path = "differential/spoil.rs"]
-mod spoil;
-#[path = "support/step.rs"]
 mod step;
-#[path = "support/watch.rs"]
 mod watch;
 
 use std::process::ExitCode;
 
+// `jepsen` also compiles the request generators, which find these two modules in their parent.
 use kelson::proto;
+use test_support::random;
+
 use options::Options;
 
 fn main() -> ExitCode {

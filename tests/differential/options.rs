@@ -3,8 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, Command, value_parser};
-
-use crate::process::etcd_binary;
+use test_support::etcd::{search_dir, tool};
 
 /// Parsed command-line options.
 pub struct Options {
@@ -51,7 +50,7 @@ impl Options {
                     .long("record")
                     .value_name("FILE")
                     .value_parser(value_parser!(PathBuf))
-                    .help("Write steps and answers for tests/recorded.rs"),
+                    .help("Write steps and answers for tests/differential/recorded.rs"),
             );
         let matches = match command.try_get_matches_from_mut(std::env::args_os()) {
             Ok(matches) => matches,
@@ -85,4 +84,16 @@ impl Options {
             candidate,
         }))
     }
+}
+
+/// Returns the path of the reference etcd binary.
+fn etcd_binary() -> Result<PathBuf, String> {
+    tool("etcd").ok_or_else(|| {
+        format!(
+            "no etcd in {}: unpack etcd-v3.7.3-linux-amd64.tar.gz from https://github.com/etcd-io/etcd/releases, or \
+             build it with `git clone --branch v3.7.3 https://github.com/etcd-io/etcd && make -C etcd build`, put the \
+             file `etcd` there, or name its directory in KELSON_PEERS",
+            search_dir().display()
+        )
+    })
 }

@@ -1,8 +1,7 @@
 //! Corrupts responses on purpose (`--plant`) to verify that the comparison detects differences.
 
 use serde_json::{Map, Value, json};
-
-use crate::random::Random;
+use test_support::random::Random;
 
 /// Changes one randomly chosen leaf value in a response.
 pub fn spoil(answer: &mut Value, random: &mut Random) {

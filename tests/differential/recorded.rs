@@ -8,23 +8,13 @@
 //!     --record tests/fixtures/etcd-3.7.3-answers.jsonl
 //! ```
 
-#[path = "differential/allowed.rs"]
 mod allowed;
-#[path = "support/client.rs"]
 mod client;
-#[path = "differential/diff.rs"]
 mod diff;
-#[path = "support/http.rs"]
 mod http;
-#[path = "../src/api/gateway/paths.rs"]
-mod paths;
-#[path = "support/schema.rs"]
 mod schema;
-#[path = "support/session.rs"]
 mod session;
-#[path = "support/step.rs"]
 mod step;
-#[path = "support/watch.rs"]
 mod watch;
 
 use std::collections::VecDeque;
@@ -37,7 +27,7 @@ use schema::Schema;
 use session::Session;
 use step::Step;
 
-const RECORDED: &str = include_str!("fixtures/etcd-3.7.3-answers.jsonl");
+const RECORDED: &str = include_str!("../fixtures/etcd-3.7.3-answers.jsonl");
 /// Tolerance for the difference in running time between the replay and the recording.
 const LEASE_TTL_TOLERANCE_SECONDS: u64 = 300;
 /// Number of differences after which the test stops. Later ones usually follow from the first.

@@ -4,22 +4,23 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;
 use std::io::{IsTerminal, Write};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use kelson::internal::base::clock::Clock;
 use serde_json::{Value, json};
+use test_support::member::Member;
+use test_support::random::Random;
 
 use crate::client::Client;
 use crate::generator::Generator;
 use crate::leases::Leases;
 use crate::options::Options;
-use crate::process::Process;
-use crate::random::Random;
 use crate::schema::Schema;
 use crate::session::Session;
 use crate::step::Step;
-use crate::{allowed, diff, spoil};
+use crate::{allowed, diff, planted};
 
 /// Steps shown before a difference.
 const STEPS_SHOWN: usize = 12;
@@ -30,7 +31,7 @@ const END_PAUSE: Duration = Duration::from_secs(1);
 /// One comparison of two servers.
 struct Run<'a> {
     options: &'a Options,
-    servers: [Process; 2],
+    servers: [Member; 2],
     sessions: [Session; 2],
     /// The most recent steps, with their step numbers.
     recent: VecDeque<(u64, Step)>,
@@ -53,8 +54,8 @@ struct Run<'a> {
 pub async fn run(options: &Options) -> Result<(), String> {
     let schema = Arc::new(Schema::load());
     let (name, binary) = &options.candidate;
-    let etcd = Process::start("etcd", &options.etcd, &schema).await?;
-    let candidate = Process::start(name, binary, &schema).await?;
+    let etcd = start("etcd", &options.etcd).await;
+    let candidate = start(name, binary).await;
     let sessions = [begin(&etcd, &schema).await?, begin(&candidate, &schema).await?];
     println!("comparing {name} with etcd: --requests {} --seed {}", options.requests, options.seed);
     let mut run = Run {
@@ -92,8 +93,16 @@ pub async fn run(options: &Options) -> Result<(), String> {
     run.finish()
 }
 
-async fn begin(server: &Process, schema: &Arc<Schema>) -> Result<Session, String> {
-    let client = Client::connect(&server.endpoint, Arc::clone(schema)).await;
+/// Starts a server with `name` for the reports. In responses, both servers have the same name.
+async fn start(name: &str, binary: &Path) -> Member {
+    let mut member =
+        Member::temporary(binary, "one").with_flags(&["--log-level=warn", "--bcrypt-cost=4"]).started().await;
+    member.name = name.to_owned();
+    member
+}
+
+async fn begin(server: &Member, schema: &Arc<Schema>) -> Result<Session, String> {
+    let client = Client::connect(server.client_url.trim_start_matches("http://"), Arc::clone(schema)).await;
     Session::begin(client.map_err(|error| format!("{}: {error}", server.name))?).await
 }
 
@@ -134,7 +143,7 @@ impl Run<'_> {
         let spoil = self.options.plant.is_some_and(|plant| self.planting.next().is_multiple_of(plant));
         if spoil {
             self.planted += 1;
-            spoil::spoil(&mut kelson, &mut self.planting);
+            planted::spoil(&mut kelson, &mut self.planting);
         }
         for reason in allowed::settle(step, &mut etcd, &mut kelson) {
             *self.settled.entry(reason).or_default() += 1;
@@ -143,7 +152,7 @@ impl Run<'_> {
         if found.is_empty() == spoil {
             self.tell(&found, &etcd, &kelson);
             if self.options.hold {
-                let ports = self.servers.iter().map(|server| format!("{} at {}", server.name, server.endpoint));
+                let ports = self.servers.iter().map(|server| format!("{} at {}", server.name, server.client_url));
                 println!("  both wait as they are, {}; Ctrl-C ends them", ports.collect::<Vec<_>>().join(" and "));
                 tokio::signal::ctrl_c().await.map_err(|error| error.to_string())?;
                 return Err("ended where the answers differed".to_owned());
@@ -168,10 +177,10 @@ impl Run<'_> {
                 // The connection breaks before the process is gone.
                 tokio::time::sleep(END_PAUSE).await;
             }
-            if server.has_ended() {
+            if server.has_exited() {
                 let told = self.recent.iter().map(told).collect::<Vec<_>>().join("\n");
                 let last = json!(self.recent.back().map(|(_, step)| step));
-                let log = server.log_end();
+                let log = server.log_tail();
                 return Err(format!(
                     "{} ended: {answer}\n{told}\nthe last one in full: {last}\nits log:\n{log}",
                     server.name

@@ -2,11 +2,8 @@
 //! messages match the source, and the README's figures match the performance page. `docs/test.py`
 //! executes the examples.
 
-#[path = "docs/literals.rs"]
 mod literals;
-#[path = "docs/markdown.rs"]
 mod markdown;
-#[path = "docs/shell.rs"]
 mod shell;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -244,7 +241,7 @@ fn documented_errors() -> Vec<(String, Option<String>)> {
     let page = Page::read(root().join("docs/src/reference/errors.md"));
     let rows = page.rows().into_iter().filter(|row| row[0].starts_with('`'));
     let listed = rows.map(|row| (row[0].trim_matches('`').to_owned(), (row.len() == 3).then(|| row[1].clone())));
-    let omitted = include_str!("docs/self_explanatory.txt").lines().filter(|line| !line.starts_with('#'));
+    let omitted = include_str!("self_explanatory.txt").lines().filter(|line| !line.starts_with('#'));
     listed.chain(omitted.map(|line| (line.to_owned(), None))).collect()
 }
 

@@ -11,7 +11,7 @@ use tokio::io::AsyncReadExt;
 use super::engine::{Target, Verdict};
 
 /// The first input byte is the read size.
-pub struct Authorities;
+pub struct AuthorityFilterTarget;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
@@ -31,8 +31,8 @@ fn headers(stream: u8, block: &[u8]) -> Vec<u8> {
     [&[0, 0, block.len() as u8, 1, 4, 0, 0, 0, stream][..], block].concat()
 }
 
-impl Target for Authorities {
-    const NAME: &'static str = "authorities";
+impl Target for AuthorityFilterTarget {
+    const NAME: &'static str = "authority_filter";
     const ITERATIONS: u64 = 4_000;
 
     fn seeds(&mut self) -> Vec<Vec<u8>> {

@@ -9,10 +9,10 @@ use kelson::internal::storage::data_file::DataFiles;
 use kelson::proto::etcdserverpb as pb;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
+use test_support::random::Random;
 
 use super::engine::{Target, Verdict};
 use super::mutate;
-use super::random::Random;
 
 pub struct Commands;
 

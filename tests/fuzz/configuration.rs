@@ -7,10 +7,10 @@ use std::fs;
 use kelson::Config;
 use kelson::config::{Parsed, flags, tls};
 use tempfile::TempDir;
+use test_support::random::Random;
 
 use super::engine::{Target, Verdict};
 use super::mutate;
-use super::random::Random;
 
 /// Values of the first input byte, which selects the configuration source.
 const FILE: u8 = 0;

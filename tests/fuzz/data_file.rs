@@ -16,11 +16,11 @@ use kelson::internal::storage::fs;
 use kelson::proto::{Record, etcdserverpb as pb};
 use prost::Message;
 use prost::encoding::{decode_varint, encode_varint};
+use test_support::random::Random;
 
 use super::engine::{Target, Verdict};
 use super::metadata::applied_state;
 use super::mutate::{self, Script};
-use super::random::Random;
 
 /// Values of a block's first byte.
 const COMPRESSED_RECORDS: u8 = 1;

@@ -15,9 +15,9 @@ use std::sync::{Mutex, MutexGuard, Once, PoisonError};
 use std::time::Duration;
 
 use kelson::internal::base::clock::Clock;
+use test_support::random::Random;
 
 use super::mutate;
-use super::random::Random;
 
 /// The seed of a plain `cargo test`.
 const SEED: u64 = 1;
@@ -105,7 +105,7 @@ struct Counts {
     refused: u64,
 }
 
-/// Fuzzes a target, configured by the environment variables described in `tests/fuzz.rs`.
+/// Fuzzes a target, configured by the environment variables described in `tests/fuzz/main.rs`.
 pub fn fuzz<T: Target>(make: impl FnOnce() -> T) {
     let mut run = Run::new(make);
     let clock = Clock::system();

@@ -3,10 +3,10 @@
 
 use kelson::proto::{Put, Record};
 use prost::Message;
+use test_support::random::Random;
 
 use super::engine::{Target, Verdict};
 use super::mutate;
-use super::random::Random;
 
 pub struct KeyValues;
 

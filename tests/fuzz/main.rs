@@ -16,64 +16,39 @@
 //! how to replay them. If the process aborts, the input it was running is in
 //! `target/tmp/fuzz/TARGET/current`.
 
-#[path = "fuzz/authorities.rs"]
-mod authorities;
-#[path = "common/authority.rs"]
-#[allow(dead_code, reason = "each test file uses its part")]
-mod authority;
-#[path = "fuzz/commands.rs"]
+mod authority_filter;
 mod commands;
-#[path = "fuzz/configuration.rs"]
 mod configuration;
-#[path = "fuzz/data_file.rs"]
 mod data_file;
-#[path = "fuzz/engine.rs"]
 mod engine;
-#[path = "fuzz/etcd_directory.rs"]
 mod etcd_directory;
-#[path = "fuzz/key_values.rs"]
 mod key_values;
-#[path = "fuzz/log_directory.rs"]
-mod log_directory;
-#[path = "fuzz/log_records.rs"]
-mod log_records;
-#[path = "fuzz/manifest.rs"]
 mod manifest;
-#[path = "fuzz/member_directory.rs"]
 mod member_directory;
-#[path = "fuzz/metadata.rs"]
 mod metadata;
-#[path = "fuzz/mutate.rs"]
 mod mutate;
-#[path = "fuzz/peer_messages.rs"]
 mod peer_messages;
-#[path = "fuzz/planted.rs"]
 mod planted;
-#[path = "support/random.rs"]
-mod random;
-#[path = "fuzz/requests.rs"]
 mod requests;
-#[path = "fuzz/snapshot_file.rs"]
 mod snapshot_file;
-#[path = "fuzz/tls_files.rs"]
 mod tls_files;
-#[path = "fuzz/transfer.rs"]
 mod transfer;
-#[path = "fuzz/urls.rs"]
 mod urls;
+mod wal_directory;
+mod wal_records;
 
 use engine::fuzz;
 
 /// All fuzz targets. Each has a test of the same name.
 const TARGETS: [&str; 17] = [
-    "authorities",
+    "authority_filter",
     "commands",
     "configuration",
     "data_file",
     "etcd_directory",
     "key_values",
-    "log_directory",
-    "log_records",
+    "wal_directory",
+    "wal_records",
     "manifest",
     "metadata",
     "member_directory",
@@ -98,8 +73,8 @@ fn corpus_is_small_and_has_only_known_targets() {
 }
 
 #[test]
-fn authorities() {
-    fuzz(|| authorities::Authorities);
+fn authority_filter() {
+    fuzz(|| authority_filter::AuthorityFilterTarget);
 }
 
 #[test]
@@ -128,13 +103,13 @@ fn key_values() {
 }
 
 #[test]
-fn log_directory() {
-    fuzz(|| log_directory::LogDirectory);
+fn wal_directory() {
+    fuzz(|| wal_directory::WalDirectory);
 }
 
 #[test]
-fn log_records() {
-    fuzz(|| log_records::LogRecords);
+fn wal_records() {
+    fuzz(|| wal_records::WalRecords);
 }
 
 #[test]

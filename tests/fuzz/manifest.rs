@@ -9,11 +9,11 @@ use kelson::internal::persist::snapshot::Snapshots;
 use kelson::internal::storage::data_file::DataFiles;
 use kelson::internal::storage::fs;
 use prost::Message;
+use test_support::random::Random;
 
 use super::data_file::{exercise, sample};
 use super::engine::{Target, Verdict};
 use super::mutate;
-use super::random::Random;
 
 pub struct ManifestFile {
     valid: Vec<u8>,

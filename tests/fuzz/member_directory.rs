@@ -14,12 +14,12 @@ use kelson::internal::state::auth::Caller;
 use kelson::internal::state::{Command, HashKv};
 use kelson::proto::etcdserverpb as pb;
 use kelson::{Config, Server};
+use test_support::random::Random;
 use tokio::runtime::{Builder, Runtime};
 
 use super::commands::every_kind;
 use super::engine::{Target, Verdict};
 use super::mutate::{self, Script};
-use super::random::Random;
 use super::snapshot_file::in_memory;
 
 const PAGE_BYTES: usize = 4096;

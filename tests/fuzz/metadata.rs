@@ -7,10 +7,10 @@ use kelson::internal::state::meta::{AuthMeta, FORMAT_WITH_AUTH, LeaseMeta, Meta,
 use kelson::internal::state::{Command, Store};
 use kelson::internal::storage::data_file::DataFiles;
 use kelson::proto::{authpb, etcdserverpb as pb};
+use test_support::random::Random;
 
 use super::engine::{Target, Verdict};
 use super::mutate;
-use super::random::Random;
 
 /// Values of the first input byte, which selects the type to decode.
 const APPLIED_STATE: u8 = 0;

@@ -1,7 +1,7 @@
 //! Mutators for the fuzz targets: raw bytes, protobuf messages (field by field) and scripted file
 //! patches.
 
-use super::random::Random;
+use test_support::random::Random;
 
 /// Boundary values for lengths, revisions and indexes.
 const EDGES: [u64; 18] = [

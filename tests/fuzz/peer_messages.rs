@@ -21,12 +21,12 @@ use kelson::proto::peer;
 use kelson::testing::Cluster;
 use prost::Message;
 use tempfile::TempDir;
+use test_support::random::Random;
 use tokio::runtime::{Builder, Runtime};
 
 use super::commands::every_kind;
 use super::engine::{Target, Verdict};
 use super::mutate;
-use super::random::Random;
 
 /// Number of inputs between checks that the member still accepts writes.
 const CHECK_EVERY: u64 = 50;

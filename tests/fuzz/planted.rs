@@ -4,11 +4,11 @@
 use std::process::Command;
 
 use kelson::proto::Record;
+use test_support::random::Random;
 
 use super::engine::{Target, Verdict, fuzz};
 use super::key_values::KeyValues;
 use super::mutate;
-use super::random::Random;
 
 const VARIABLE: &str = "KELSON_FUZZ_PLANTED";
 

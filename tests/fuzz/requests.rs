@@ -11,6 +11,7 @@ use kelson::testing::Cluster;
 use prost::Message;
 use prost_types::FileDescriptorSet;
 use tempfile::TempDir;
+use test_support::random::Random;
 use tokio::runtime::{Builder, Runtime};
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
@@ -21,7 +22,6 @@ use super::commands::txn;
 use super::engine::{Target, Verdict};
 use super::mutate;
 use super::peer_messages::{check, confine_urls};
-use super::random::Random;
 
 /// Maximum number of messages sent per stream.
 const MESSAGES_MAX: usize = 4;

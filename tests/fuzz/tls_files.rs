@@ -11,11 +11,11 @@ use kelson::internal::tls::Transports;
 use kelson::{Config, config};
 use rustls::pki_types::pem::{PemObject, SectionKind};
 use tempfile::TempDir;
+use test_support::authority::Authority;
+use test_support::random::Random;
 
-use super::authority::Authority;
 use super::engine::{self, Target, Verdict};
 use super::mutate;
-use super::random::Random;
 use super::snapshot_file::in_memory;
 
 const FILES: [&str; 4] = ["cert", "key", "ca", "crl"];

@@ -10,12 +10,12 @@ use kelson::internal::persist::snapshot::{Snapshots, snapshot_of};
 use kelson::internal::state::Store;
 use kelson::internal::storage::data_file::format::Framing;
 use prost::Message;
+use test_support::random::Random;
 
 use super::data_file::{exercise, records, sample};
 use super::engine::{Target, Verdict};
 use super::manifest::with_checksum;
 use super::mutate::{self, Script};
-use super::random::Random;
 
 /// Odd, so that chunks end inside every kind of field.
 const CHUNK_BYTES: usize = 251;

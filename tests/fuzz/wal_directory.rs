@@ -20,15 +20,15 @@ use kelson::internal::storage::wal::format::{
 use kelson::internal::storage::wal::{Completion, LogEntry, Wal, WalOptions, WalState};
 
 use super::engine::{Target, Verdict};
-use super::log_records::mend_record;
 use super::mutate::{self, Script};
+use super::wal_records::mend_record;
 
 const DIR: &str = "/log";
 const SEGMENT_BYTES: u64 = 4 * PAGE_BYTES as u64;
 const STEPS_MAX: usize = 24;
 const DAMAGES_MAX: usize = 6;
 
-pub struct LogDirectory;
+pub struct WalDirectory;
 
 type Files = BTreeMap<String, Vec<u8>>;
 
@@ -43,8 +43,8 @@ fn options() -> WalOptions {
     }
 }
 
-impl Target for LogDirectory {
-    const NAME: &'static str = "log_directory";
+impl Target for WalDirectory {
+    const NAME: &'static str = "wal_directory";
     const ITERATIONS: u64 = 1_500;
 
     fn seeds(&mut self) -> Vec<Vec<u8>> {

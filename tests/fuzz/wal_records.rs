@@ -2,19 +2,19 @@
 
 use bytes::Bytes;
 use kelson::internal::storage::wal::format::{Kind, Position, RECORD_HEADER_BYTES, Record, SegmentHeader, StreamState};
+use test_support::random::Random;
 
 use super::engine::{Target, Verdict};
 use super::mutate::{self, Script};
-use super::random::Random;
 
 /// Flags in the first input byte: decode a segment header, and fix up the CRC.
 const HEADER: u8 = 1;
 const MENDED: u8 = 2;
 
-pub struct LogRecords;
+pub struct WalRecords;
 
-impl Target for LogRecords {
-    const NAME: &'static str = "log_records";
+impl Target for WalRecords {
+    const NAME: &'static str = "wal_records";
     const ITERATIONS: u64 = 8_000;
 
     fn seeds(&mut self) -> Vec<Vec<u8>> {

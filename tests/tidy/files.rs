@@ -21,12 +21,21 @@ fn path_attributes(sources: &[Source]) -> Vec<String> {
     let mut findings = Vec::new();
     for source in sources {
         for (offset, _) in source.code.match_indices("#[") {
-            if source.code[offset..].split(']').next().unwrap().contains("path = ") {
+            let starts_line = source.code[..offset].rsplit('\n').next().unwrap().trim().is_empty();
+            if starts_line && source.code[offset..].split(']').next().unwrap().contains("path = ") {
                 findings.push(source.finding(offset, "move the file instead of using `#[path]`"));
             }
         }
     }
     findings
+}
+
+fn member_definitions(sources: &[Source]) -> Vec<&str> {
+    let defines_member = |line: &str| {
+        let words: Vec<_> = line.split([' ', '(', '<', ';']).collect();
+        words.windows(2).any(|pair| matches!(pair, ["struct" | "enum" | "type", "Member"]))
+    };
+    sources.iter().filter(|source| source.code.lines().any(defines_member)).map(|source| &*source.path).collect()
 }
 
 fn missing_headers(sources: &[Source]) -> Vec<String> {
@@ -47,6 +56,17 @@ fn directories_are_small() {
 #[test]
 fn binary_has_no_path_attributes() {
     expect_none(&path_attributes(&load(BINARY)));
+}
+
+#[test]
+fn tests_and_benchmarks_have_no_path_attributes() {
+    expect_none(&path_attributes(&load("tests")));
+    expect_none(&path_attributes(&load("benches")));
+}
+
+#[test]
+fn tests_share_one_member_type() {
+    assert_eq!(member_definitions(&load("tests")), ["tests/support/src/member.rs"]);
 }
 
 #[test]

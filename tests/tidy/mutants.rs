@@ -1,7 +1,9 @@
 //! Rules for the planted bugs: they stay out of `src/`, and their patches in `mutants/` apply.
 
-#[path = "../../mutants/patch.rs"]
-mod patch;
+/// The patcher of `build.rs`. A build script exports nothing that a test could import.
+mod patch {
+    include!("../../mutants/patch.rs");
+}
 
 use std::path::Path;
 

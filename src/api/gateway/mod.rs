@@ -9,7 +9,7 @@ pub(super) mod errors;
 mod json;
 mod json_split;
 mod nested_txn;
-mod paths;
+pub mod paths;
 mod request;
 mod response;
 mod scalar;

@@ -1,4 +1,4 @@
-//! Tests of the autopilot's pure parts. `tests/server/autopilot.rs` runs it in clusters.
+//! Tests of the autopilot's pure parts. `tests/server/cluster/autopilot.rs` runs it in clusters.
 
 mod admission;
 mod policy;

@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicUsize;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
+use test_support::authority::Authority;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
@@ -14,7 +15,6 @@ use crate::net::authority_filter::PREFACE;
 use crate::net::io_threads::ACCEPT_BATCH;
 use crate::net::socket::bind;
 use crate::raft::transport::connect_from;
-use crate::tls::tests::authority::Authority;
 
 /// Responds with the TLS state and certificate name of the connection.
 struct EchoIdentity;

@@ -1,8 +1,6 @@
 //! Handshake tests between the dialer and the acceptor, over loopback sockets with generated
 //! certificates.
 
-#[path = "../../../tests/common/authority.rs"]
-pub mod authority;
 mod key_files;
 mod peer_only;
 mod reload;
@@ -18,6 +16,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ProtocolVersion, RootCertStore};
 use tempfile::TempDir;
+use test_support::authority::{Authority, Leaf};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::{client, server};
@@ -27,7 +26,6 @@ use super::resolver::Resolver;
 use super::*;
 use crate::config::tls::CIPHER_SUITES;
 use crate::config::{TlsConfig, TlsVersion, Url};
-use authority::{Authority, Leaf};
 
 /// Peer TLS settings with their files in a temporary directory.
 struct Files {

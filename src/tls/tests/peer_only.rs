@@ -1,6 +1,7 @@
 //! Tests of the comparison between the peer CA and the client CA.
 
-use super::authority::Authority;
+use test_support::authority::Authority;
+
 use crate::config::TlsConfig;
 use crate::tls::peer_trust_excludes_clients;
 

@@ -1,4 +1,4 @@
-//! Properties of the verifier that the comparison with etcd (`tests/server/certificates.rs`) omits.
+//! Properties of the verifier that the comparison with etcd (`tests/server/security/certificates`) omits.
 
 use rustls::sign::CertifiedKey;
 

@@ -3,7 +3,7 @@
 //! `verify` passes every chain through [`validate`]. webpki is not consulted: it ignores most
 //! extensions of a trust anchor, and rejects certificates that etcd deployments use. The parser is
 //! part of the verdict, because Go rejects a chain if it cannot parse one of its certificates.
-//! aws-lc does all cryptography. `tests/server/certificates.rs` compares the verdicts with etcd's.
+//! aws-lc does all cryptography. `tests/server/security/certificates` compares the verdicts with etcd's.
 
 mod alt_names;
 mod certificate;

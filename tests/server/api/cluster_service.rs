@@ -3,23 +3,26 @@
 use kelson::config::{ClusterState, Url};
 use kelson::proto::etcdserverpb as pb;
 use kelson::{Config, Server};
+use test_support::port;
+use test_support::wait::until;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::Code;
 
-use crate::common::members::*;
-use crate::common::*;
+use crate::helpers::embedded_cluster::*;
+use crate::helpers::grpc::{refusal, refused};
+use crate::helpers::test_server::TestServer;
 
-async fn list(member: &Member, linearizable: bool) -> pb::MemberListResponse {
+async fn list(member: &TestServer, linearizable: bool) -> pb::MemberListResponse {
     member.cluster().member_list(pb::MemberListRequest { linearizable }).await.unwrap().into_inner()
 }
 
-async fn only(member: &Member) -> pb::Member {
+async fn only(member: &TestServer) -> pb::Member {
     list(member, true).await.members.remove(0)
 }
 
 #[tokio::test]
 async fn member_list_has_name_and_urls() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     for linearizable in [false, true] {
         let answer = list(&member, linearizable).await;
         let header = answer.header.unwrap();
@@ -34,7 +37,7 @@ async fn member_list_has_name_and_urls() {
 
 #[tokio::test]
 async fn member_add_rejects_invalid_or_duplicate_urls() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let add = async |urls: &[&str]| {
         let peer_ur_ls = urls.iter().map(ToString::to_string).collect();
         refusal(member.cluster().member_add(pb::MemberAddRequest { peer_ur_ls, is_learner: false }).await)
@@ -50,7 +53,7 @@ async fn member_add_rejects_invalid_or_duplicate_urls() {
 
 #[tokio::test]
 async fn remove_and_promote_reject_sole_voter_and_unknown_ids() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let id = only(&member).await.id;
     let unknown = refused(Code::NotFound, "etcdserver: member not found");
     let remove = async |id| refusal(member.cluster().member_remove(pb::MemberRemoveRequest { id }).await);
@@ -65,7 +68,7 @@ async fn remove_and_promote_reject_sole_voter_and_unknown_ids() {
 
 #[tokio::test]
 async fn member_update_validates_id_and_urls() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let one = only(&member).await;
     let update =
         async |id, peer_ur_ls| member.cluster().member_update(pb::MemberUpdateRequest { id, peer_ur_ls }).await;

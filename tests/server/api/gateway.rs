@@ -7,10 +7,12 @@
 use std::fmt::Write;
 
 use serde_json::{Value, json};
+use test_support::wait::{PATIENCE, until};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
-use crate::common::*;
+use crate::helpers::grpc::{put_op, text, then};
+use crate::helpers::test_server::TestServer;
 
 /// Fields whose values differ between servers.
 const OWN: [&str; 6] = ["cluster_id", "member_id", "raft_term", "memberID", "leader", "token"];
@@ -32,7 +34,7 @@ impl Head {
 }
 
 impl Http {
-    async fn connect(member: &Member) -> Self {
+    async fn connect(member: &TestServer) -> Self {
         Self::to(&member.endpoint).await
     }
 
@@ -94,7 +96,7 @@ impl Http {
     }
 }
 
-pub async fn ask(member: &Member, line: &str, headers: &[(&str, &str)], body: &str) -> (Head, String) {
+pub async fn ask(member: &TestServer, line: &str, headers: &[(&str, &str)], body: &str) -> (Head, String) {
     let mut http = Http::connect(member).await;
     http.send(line, headers, body).await;
     let head = http.head().await;
@@ -123,7 +125,7 @@ fn settled(answer: &str) -> String {
 
 /// Replays a fixture's requests with the most recently issued token and compares the responses.
 /// Returns that token.
-async fn replay(member: &Member, fixture: &str) -> String {
+async fn replay(member: &TestServer, fixture: &str) -> String {
     let path = format!("tests/fixtures/etcd-3.7.3-{fixture}.jsonl");
     let (mut recorded, mut told, mut token) = (String::new(), String::new(), String::new());
     for line in std::fs::read_to_string(&path).unwrap().lines() {
@@ -157,14 +159,14 @@ async fn replay(member: &Member, fixture: &str) -> String {
 
 #[tokio::test]
 async fn responses_match_etcd_recording() {
-    replay(&Member::start().await, "gateway").await;
+    replay(&TestServer::start().await, "gateway").await;
 }
 
 /// Mimics lua-resty-etcd: both field name styles, lease routes under `kv/`, a bare token, and one
 /// JSON document per line of a watch.
 #[tokio::test]
 async fn apisix_responses_match_etcd_recording() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let (_, version) = ask(&member, "GET /version", &[], "").await;
     assert_eq!(serde_json::from_str::<Value>(&version).unwrap()["etcdcluster"], "3.7.0");
     let token = replay(&member, "apisix").await;
@@ -192,7 +194,7 @@ pub fn result(line: &str) -> Value {
 
 #[tokio::test]
 async fn http_watch_is_bidirectional_with_one_chunk_per_message() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let mut http = Http::connect(&member).await;
     let create = r#"{"create_request":{"key":"YQ==","watch_id":"7"}}"#;
     http.send("POST /v3/watch", &[("transfer-encoding", "chunked")], &format!("{:x}\r\n{create}\r\n", create.len()))
@@ -230,7 +232,7 @@ async fn http_watch_is_bidirectional_with_one_chunk_per_message() {
 
 #[tokio::test]
 async fn websocket_watch_sends_one_document_per_message() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let mut http = Http::connect(&member).await;
     let key = ("sec-websocket-key", "dGhlIHNhbXBsZSBub25jZQ==");
     let headers = [
@@ -264,7 +266,7 @@ async fn websocket_watch_sends_one_document_per_message() {
 
 #[tokio::test]
 async fn websocket_close_ends_call_even_after_invalid_messages() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let mut http = Http::connect(&member).await;
     let headers = [
         ("connection", "Upgrade"),
@@ -290,7 +292,7 @@ async fn incomplete_websocket_messages_get_disconnected() {
     const BYTES: usize = 4 << 20;
     // The request budget then fits sixteen requests of half this size.
     let config = kelson::Config { unread_answer_bytes: 1 << 20, ..kelson::Config::for_test() };
-    let member = Member::start_with(config).await;
+    let member = TestServer::start_with(config).await;
     let headers = [
         ("connection", "Upgrade"),
         ("upgrade", "websocket"),
@@ -318,7 +320,7 @@ async fn incomplete_websocket_messages_get_disconnected() {
 
 #[tokio::test]
 async fn rejected_stream_gets_http_status_of_its_error() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     for (path, request) in [
         ("user/add", r#"{"name":"root","password":"a"}"#),
         ("user/add", r#"{"name":"u","password":"u"}"#),
@@ -344,7 +346,7 @@ async fn rejected_stream_gets_http_status_of_its_error() {
 
 #[tokio::test]
 async fn reserved_grpc_metadata_from_clients_is_ignored() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     for header in [("grpc-metadata-grpc-encoding", "gzip"), ("grpc-metadata-grpc-timeout", "1n")] {
         let (head, body) = ask(&member, "POST /v3/kv/put", &[header], r#"{"key":"YQ=="}"#).await;
         assert_eq!(head.status, 200, "{header:?}: {body}");
@@ -353,7 +355,7 @@ async fn reserved_grpc_metadata_from_clients_is_ignored() {
 
 #[tokio::test]
 async fn paths_are_normalised_as_in_go() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     for (asked, location) in [
         ("POST //v3/kv/range?a=b", "/v3/kv/range?a=b"),
         ("POST /v3//kv/range", "/v3/kv/range"),
@@ -393,7 +395,7 @@ async fn message(http: &mut Http) -> Value {
 /// Building the message as a single frame would buffer all of it and block the I/O thread.
 #[tokio::test]
 async fn large_range_over_websocket_is_one_fragmented_message() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     for n in 0..40 {
         let ops = (0..100).map(|m| put_op(&format!("{n:02}/{m:02}"), "value")).collect();
         member.kv().txn(then(ops)).await.unwrap();
@@ -427,7 +429,7 @@ async fn large_range_over_websocket_is_one_fragmented_message() {
 
 #[tokio::test]
 async fn large_range_is_one_json_document() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     for n in 0..40 {
         let ops = (0..100).map(|m| put_op(&format!("{n:02}/{m:02}"), "value")).collect();
         member.kv().txn(then(ops)).await.unwrap();
@@ -443,7 +445,7 @@ async fn large_range_is_one_json_document() {
 
 #[tokio::test]
 async fn a_list_of_large_values_may_exceed_the_limit_of_one_field() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     for key in 0..20 {
         member.put(&key.to_string(), &"v".repeat(1 << 20)).await;
     }
@@ -454,7 +456,7 @@ async fn a_list_of_large_values_may_exceed_the_limit_of_one_field() {
 
 #[tokio::test]
 async fn gateway_honours_enable_flag_host_whitelist_and_cors() {
-    let off = Member::start_with(kelson::Config { enable_grpc_gateway: false, ..kelson::Config::for_test() }).await;
+    let off = TestServer::start_with(kelson::Config { enable_grpc_gateway: false, ..kelson::Config::for_test() }).await;
     let (head, body) = ask(&off, "POST /v3/kv/range", &[], r#"{"key":"YQ=="}"#).await;
     assert_eq!((head.status, &*body), (404, "404 page not found\n"));
 
@@ -463,7 +465,7 @@ async fn gateway_honours_enable_flag_host_whitelist_and_cors() {
         host_whitelist: vec!["localhost".into()],
         ..kelson::Config::for_test()
     };
-    let member = Member::start_with(lists).await;
+    let member = TestServer::start_with(lists).await;
     for (origin, allowed) in [("http://a", Some("http://a")), ("http://b", None)] {
         let (head, _) = ask(&member, "POST /v3/kv/range", &[("origin", origin)], r#"{"key":"YQ=="}"#).await;
         assert_eq!(

@@ -6,14 +6,18 @@ use pb::range_request::{SortOrder, SortTarget};
 use pb::response_op::Response;
 use tonic::Code;
 
-use crate::common::*;
+use crate::helpers::grpc::{
+    bytes, delete, delete_op, get_op, keys, op, put, put_op, range, refusal, refused, text, then, txn_op,
+    unchanged_since,
+};
+use crate::helpers::test_server::TestServer;
 
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
 
 #[tokio::test]
 async fn revision_starts_at_1_and_increments_per_write() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let header = member.range(range("a", "")).await.header.unwrap();
     assert_eq!(header.revision, 1);
     assert!(header.cluster_id != 0 && header.member_id != 0 && header.raft_term >= 1, "{header:?}");
@@ -39,7 +43,7 @@ async fn revision_starts_at_1_and_increments_per_write() {
 
 #[tokio::test]
 async fn key_value_has_revisions_version_and_binary_value() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let value: Vec<u8> = (0..=255).collect();
     let binary = pb::PutRequest { key: bytes("k\0\u{ff}"), value: value.clone().into(), ..Default::default() };
     member.kv().put(binary.clone()).await.unwrap();
@@ -55,7 +59,7 @@ async fn key_value_has_revisions_version_and_binary_value() {
 
 #[tokio::test]
 async fn range_end_selects_keys() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     for key in ["a", "b", "ba", "c", "d"] {
         member.put(key, key).await;
     }
@@ -69,7 +73,7 @@ async fn range_end_selects_keys() {
 
 #[tokio::test]
 async fn limited_range_reports_more_and_total_count() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     for i in 0..5 {
         member.put(&format!("k{i}"), "v").await;
     }
@@ -86,7 +90,7 @@ async fn limited_range_reports_more_and_total_count() {
 
 #[tokio::test]
 async fn sorting_and_filters_apply_before_limit() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     for (key, value) in [("a", "3"), ("b", "1"), ("c", "2"), ("a", "0")] {
         member.put(key, value).await;
     }
@@ -120,7 +124,7 @@ async fn sorting_and_filters_apply_before_limit() {
 
 #[tokio::test]
 async fn old_revisions_are_readable_until_compacted() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     for value in ["1", "2", "3"] {
         member.put("k", value).await;
     }
@@ -153,7 +157,7 @@ async fn old_revisions_are_readable_until_compacted() {
 
 #[tokio::test]
 async fn put_honours_ignore_value_and_ignore_lease() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let lease = member.lease().lease_grant(pb::LeaseGrantRequest { ttl: 600, id: 7 }).await.unwrap().into_inner();
     let leased = pb::PutRequest { lease: lease.id, ..put("k", "1") };
     member.kv().put(leased.clone()).await.unwrap();
@@ -186,7 +190,7 @@ async fn put_honours_ignore_value_and_ignore_lease() {
 
 #[tokio::test]
 async fn delete_range_returns_count_and_prev_kvs() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     for key in ["a", "b", "c"] {
         member.put(key, key).await;
     }
@@ -203,7 +207,7 @@ async fn delete_range_returns_count_and_prev_kvs() {
 
 #[tokio::test]
 async fn kubernetes_create_update_and_delete_txns() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let when = |revision, success, failure| pb::TxnRequest {
         compare: vec![unchanged_since("k", revision)],
         success: vec![success],
@@ -234,7 +238,7 @@ async fn kubernetes_create_update_and_delete_txns() {
 
 #[tokio::test]
 async fn txn_ops_see_earlier_writes_and_share_a_revision() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     member.put("old", "").await;
     // All compares, including nested ones, are evaluated against the state before the transaction.
     let nested = pb::TxnRequest {
@@ -260,7 +264,7 @@ async fn txn_ops_see_earlier_writes_and_share_a_revision() {
 
 #[tokio::test]
 async fn txn_nests_up_to_max_txn_ops_levels() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let deep = (1..128).fold(then(vec![put_op("k", "v")]), |txn, _| then(vec![txn_op(txn)]));
     let answer = member.kv().txn(deep).await.unwrap().into_inner();
     let levels = std::iter::successors(Some(&answer), |answer| match &answer.responses[0].response {
@@ -272,7 +276,7 @@ async fn txn_nests_up_to_max_txn_ops_levels() {
 
 #[tokio::test]
 async fn failing_txn_has_no_partial_effect() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let lost_lease = op(pb::request_op::Request::RequestPut(pb::PutRequest { lease: 99, ..put("b", "") }));
     let txn = then(vec![put_op("a", ""), lost_lease]);
     assert_eq!(refusal(member.kv().txn(txn).await), refused(Code::NotFound, "etcdserver: requested lease not found"));
@@ -284,7 +288,7 @@ async fn failing_txn_has_no_partial_effect() {
 
 #[tokio::test]
 async fn invalid_txns_are_rejected_with_etcd_errors() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let many = vec![get_op("k"); 129];
     let deep = (0..129).fold(then(vec![get_op("k")]), |txn, _| then(vec![txn_op(txn)]));
     let refusals = [
@@ -312,7 +316,7 @@ async fn invalid_txns_are_rejected_with_etcd_errors() {
 
 #[tokio::test]
 async fn txn_can_delete_and_recreate_a_key() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     for key in ["a", "b", "c"] {
         member.put(key, "old").await;
     }
@@ -331,7 +335,7 @@ async fn txn_can_delete_and_recreate_a_key() {
 
 #[tokio::test]
 async fn range_stream_chunks_add_up_to_range_response() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     for i in 0..60 {
         let large = "v".repeat(40_000);
         member.put(&format!("k{i:03}"), &large).await;
@@ -380,7 +384,7 @@ async fn range_stream_chunks_add_up_to_range_response() {
 
 #[tokio::test]
 async fn oversized_requests_are_rejected_with_etcd_and_grpc_go_errors() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let large = "v".repeat(1_572_864);
     let refusal_of = async |value: &str| refusal(member.kv().put(put("k", value)).await);
     assert_eq!(refusal_of(&large).await, refused(Code::InvalidArgument, "etcdserver: request is too large"));
@@ -397,7 +401,7 @@ async fn oversized_requests_are_rejected_with_etcd_and_grpc_go_errors() {
 #[tokio::test]
 async fn exceeded_quota_rejects_writes_until_compacted_and_disarmed() {
     let config = Config { quota_backend_bytes: Some(200_000), ..Config::for_test() };
-    let member = Member::start_with(config).await;
+    let member = TestServer::start_with(config).await;
     let text = "etcdserver: mvcc: database space exceeded";
     let refused = refused(Code::ResourceExhausted, text);
     let value = "v".repeat(10_000);

@@ -1,23 +1,25 @@
 //! Tests of the Lease service over gRPC: grant, keep-alive, time-to-live, revoke and expiry.
 
 use kelson::proto::etcdserverpb as pb;
+use test_support::wait::until;
 use tonic::Code;
 
-use crate::common::*;
+use crate::helpers::grpc::{Duplex, put, refusal, refused, text};
+use crate::helpers::test_server::TestServer;
 
-async fn grant(member: &Member, id: i64, ttl: i64) -> pb::LeaseGrantResponse {
+async fn grant(member: &TestServer, id: i64, ttl: i64) -> pb::LeaseGrantResponse {
     member.lease().lease_grant(pb::LeaseGrantRequest { ttl, id }).await.unwrap().into_inner()
 }
 
-async fn time_to_live(member: &Member, id: i64) -> pb::LeaseTimeToLiveResponse {
+async fn time_to_live(member: &TestServer, id: i64) -> pb::LeaseTimeToLiveResponse {
     member.lease().lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys: true }).await.unwrap().into_inner()
 }
 
-async fn put_leased(member: &Member, key: &str, lease: i64) {
+async fn put_leased(member: &TestServer, key: &str, lease: i64) {
     member.kv().put(pb::PutRequest { lease, ..put(key, "v") }).await.unwrap();
 }
 
-async fn leases(member: &Member) -> Vec<i64> {
+async fn leases(member: &TestServer) -> Vec<i64> {
     let answer = member.lease().lease_leases(pb::LeaseLeasesRequest {}).await.unwrap().into_inner();
     answer.leases.iter().map(|lease| lease.id).collect()
 }
@@ -26,7 +28,7 @@ async fn leases(member: &Member) -> Vec<i64> {
 struct KeepAlive(Duplex<pb::LeaseKeepAliveRequest, pb::LeaseKeepAliveResponse>);
 
 impl KeepAlive {
-    fn open(member: &Member) -> Self {
+    fn open(member: &TestServer) -> Self {
         let mut client = member.lease();
         Self(Duplex::open(|requests| async move { client.lease_keep_alive(requests).await }))
     }
@@ -41,7 +43,7 @@ impl KeepAlive {
 
 #[tokio::test]
 async fn grant_assigns_id_and_enforces_ttl_bounds() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     for (asked, given) in [(-1, 2), (0, 2), (1, 2), (2, 2), (100, 100), (9_000_000_000, 9_000_000_000)] {
         let lease = grant(&member, 0, asked).await;
         assert!(lease.id > 0, "{lease:?}");
@@ -57,7 +59,7 @@ async fn grant_assigns_id_and_enforces_ttl_bounds() {
 
 #[tokio::test]
 async fn time_to_live_returns_ttl_and_keys() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     grant(&member, 7, 1000).await;
     for key in ["b", "a"] {
         put_leased(&member, key, 7).await;
@@ -75,7 +77,7 @@ async fn time_to_live_returns_ttl_and_keys() {
 
 #[tokio::test]
 async fn revoke_deletes_attached_keys_in_one_revision() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     grant(&member, 7, 1000).await;
     grant(&member, 8, 1000).await;
     for key in ["c", "a", "b", "moved", "freed"] {
@@ -94,7 +96,7 @@ async fn revoke_deletes_attached_keys_in_one_revision() {
 
 #[tokio::test]
 async fn one_stream_renews_many_leases() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     grant(&member, 7, 1000).await;
     grant(&member, 8, 2000).await;
     let mut renewals = KeepAlive::open(&member);
@@ -107,7 +109,7 @@ async fn one_stream_renews_many_leases() {
 
 #[tokio::test]
 async fn leases_are_listed_by_expiry() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     assert!(leases(&member).await.is_empty());
     for (id, ttl) in [(1, 3000), (2, 1000), (3, 2000)] {
         grant(&member, id, ttl).await;
@@ -117,7 +119,7 @@ async fn leases_are_listed_by_expiry() {
 
 #[tokio::test]
 async fn lease_expires_with_its_keys_unless_renewed() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     // Long enough to survive a machine stall between two keep-alives.
     grant(&member, 2, 5).await;
     grant(&member, 1, 2).await;
@@ -147,7 +149,7 @@ async fn lease_expires_with_its_keys_unless_renewed() {
 
 #[tokio::test]
 async fn thousands_of_leases_expire_together() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let grants = (0..5000).map(|_| {
         let mut client = member.lease();
         async move { client.lease_grant(pb::LeaseGrantRequest { ttl: 2, id: 0 }).await.map(drop) }
@@ -159,7 +161,7 @@ async fn thousands_of_leases_expire_together() {
 
 #[tokio::test]
 async fn burst_of_lease_lists_is_queued() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     grant(&member, 1, 600).await;
     let lists = futures_util::future::join_all((0..1000).map(|_| leases(&member))).await;
     assert!(lists.iter().all(|ids| *ids == [1]));
@@ -167,7 +169,7 @@ async fn burst_of_lease_lists_is_queued() {
 
 #[tokio::test]
 async fn lease_with_many_keys_is_listed_and_its_revocation_is_watched() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     grant(&member, 7, 600).await;
     let keys: Vec<_> = (0..1500).map(|number| format!("k{number:0200}")).collect();
     for keys in keys.chunks(100) {

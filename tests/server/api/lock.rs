@@ -4,34 +4,37 @@ use std::io::Read;
 use std::process::{Command, Stdio};
 
 use kelson::proto::{etcdserverpb as pb, v3electionpb, v3lockpb};
+use test_support::member::Member;
+use test_support::wait::{PATIENCE, until};
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 use v3electionpb::election_client::ElectionClient;
 use v3lockpb::lock_client::LockClient;
 
-use crate::common::*;
-use crate::processes::{self, KELSON};
+use crate::helpers::KELSON;
+use crate::helpers::grpc::{range, refusal, refused, text};
+use crate::helpers::test_server::TestServer;
 
-fn locks(member: &Member) -> LockClient<Channel> {
+fn locks(member: &TestServer) -> LockClient<Channel> {
     LockClient::new(member.channel())
 }
 
-fn elections(member: &Member) -> ElectionClient<Channel> {
+fn elections(member: &TestServer) -> ElectionClient<Channel> {
     ElectionClient::new(member.channel())
 }
 
-async fn grant(member: &Member, id: i64) {
+async fn grant(member: &TestServer, id: i64) {
     member.lease().lease_grant(pb::LeaseGrantRequest { ttl: 600, id }).await.unwrap();
 }
 
-async fn lock(member: &Member, name: &'static str, lease: i64) -> Result<v3lockpb::LockResponse, Status> {
+async fn lock(member: &TestServer, name: &'static str, lease: i64) -> Result<v3lockpb::LockResponse, Status> {
     let answer = locks(member).lock(v3lockpb::LockRequest { name: name.into(), lease }).await;
     answer.map(tonic::Response::into_inner)
 }
 
 async fn campaign(
-    member: &Member,
+    member: &TestServer,
     name: &'static str,
     lease: i64,
     value: &'static str,
@@ -41,7 +44,11 @@ async fn campaign(
 }
 
 /// Requests a lock in the background and waits until the request is queued.
-async fn queue(member: &Member, name: &'static str, lease: i64) -> JoinHandle<Result<v3lockpb::LockResponse, Status>> {
+async fn queue(
+    member: &TestServer,
+    name: &'static str,
+    lease: i64,
+) -> JoinHandle<Result<v3lockpb::LockResponse, Status>> {
     let mut client = locks(member);
     let request = v3lockpb::LockRequest { name: name.into(), lease };
     let waiting = tokio::spawn(async move { client.lock(request).await.map(tonic::Response::into_inner) });
@@ -52,7 +59,7 @@ async fn queue(member: &Member, name: &'static str, lease: i64) -> JoinHandle<Re
 
 #[tokio::test]
 async fn lock_is_granted_in_fifo_order() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     for lease in [0xa, 0xb, 0xc] {
         grant(&member, lease).await;
     }
@@ -77,7 +84,7 @@ async fn lock_is_granted_in_fifo_order() {
 
 #[tokio::test]
 async fn cancelled_waiter_leaves_the_queue() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     for lease in [0xa, 0xb, 0xc] {
         grant(&member, lease).await;
     }
@@ -92,7 +99,7 @@ async fn cancelled_waiter_leaves_the_queue() {
 
 #[tokio::test]
 async fn waiter_with_expired_session_gets_no_lock() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     for lease in [0xa, 0xb] {
         grant(&member, lease).await;
     }
@@ -105,7 +112,7 @@ async fn waiter_with_expired_session_gets_no_lock() {
 
 #[tokio::test]
 async fn lock_without_lease_grants_a_default_lease() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let held = lock(&member, "l", 0).await.unwrap();
     let lease = member.range(range("l/", "l0")).await.kvs[0].lease();
     assert_eq!(held.key, format!("l/{lease:x}"));
@@ -115,7 +122,7 @@ async fn lock_without_lease_grants_a_default_lease() {
 
 #[tokio::test]
 async fn lock_and_election_errors_have_code_unknown() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let lost = lock(&member, "l", 0xdead).await;
     assert_eq!(refusal(lost), refused(Code::Unknown, "etcdserver: requested lease not found"));
     let empty = locks(&member).unlock(v3lockpb::UnlockRequest::default()).await;
@@ -139,7 +146,7 @@ async fn lock_and_election_errors_have_code_unknown() {
 
 #[tokio::test]
 async fn observe_streams_leader_changes_and_proclamations() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     for lease in [0xa, 0xb] {
         grant(&member, lease).await;
     }
@@ -184,7 +191,7 @@ async fn observe_streams_leader_changes_and_proclamations() {
 #[tokio::test]
 async fn ctl_lock_exits_when_lease_cannot_be_renewed() {
     let dir = tempfile::tempdir().unwrap();
-    let mut member = processes::Member::new(dir.path(), "m");
+    let mut member = Member::new(KELSON, dir.path(), "m");
     member.start("", "new");
     member.ready().await;
     let mut holder = Command::new(KELSON)

@@ -2,19 +2,21 @@
 
 use kelson::proto::etcdserverpb as pb;
 use ring::digest::{SHA256, digest};
+use test_support::wait::until;
 use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::common::*;
+use crate::helpers::grpc::{delete, put, refusal, refused};
+use crate::helpers::test_server::TestServer;
 
-async fn status(member: &Member) -> pb::StatusResponse {
+async fn status(member: &TestServer) -> pb::StatusResponse {
     member.maintenance().status(pb::StatusRequest {}).await.unwrap().into_inner()
 }
 
 #[tokio::test]
 async fn status_reports_version_sizes_and_raft_state() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     member.put("k", "v").await;
     let status = status(&member).await;
     let header = status.header.unwrap();
@@ -31,7 +33,7 @@ async fn status_reports_version_sizes_and_raft_state() {
 #[tokio::test]
 async fn alarms_are_activated_listed_and_disarmed() {
     use pb::alarm_request::AlarmAction;
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let alarm = async |action: AlarmAction, alarm: pb::AlarmType| {
         let request = pb::AlarmRequest { action: action.into(), member_id: 42, alarm: alarm.into() };
         member.maintenance().alarm(request).await.unwrap().into_inner().alarms
@@ -61,7 +63,7 @@ async fn alarms_are_activated_listed_and_disarmed() {
 
 #[tokio::test]
 async fn hash_kv_reflects_content_at_requested_revision() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let hash = async |revision| member.maintenance().hash_kv(pb::HashKvRequest { revision }).await;
     let fresh = hash(0).await.unwrap().into_inner();
     assert_eq!((fresh.hash, fresh.compact_revision, fresh.hash_revision), (1_084_519_789, -1, 1), "as etcd's");
@@ -84,7 +86,7 @@ async fn hash_kv_reflects_content_at_requested_revision() {
 
 #[tokio::test]
 async fn defragment_and_move_leader_to_self_are_harmless() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     member.put("k", "v").await;
     let answer = member.maintenance().defragment(pb::DefragmentRequest {}).await.unwrap().into_inner();
     assert_eq!(answer.header, None);
@@ -98,7 +100,7 @@ async fn defragment_and_move_leader_to_self_are_harmless() {
 #[tokio::test]
 async fn downgrade_follows_etcd_version_rules() {
     use pb::downgrade_request::DowngradeAction;
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let ask = async |action: DowngradeAction, version: &str| {
         let request = pb::DowngradeRequest { action: action.into(), version: version.into() };
         member.maintenance().downgrade(request).await.map(|answer| answer.into_inner().version)
@@ -134,7 +136,7 @@ async fn downgrade_follows_etcd_version_rules() {
 
 #[tokio::test]
 async fn snapshot_stream_ends_with_sha256() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     for i in 0..100 {
         member.put(&format!("k{i}"), &"v".repeat(1000)).await;
     }
@@ -155,7 +157,7 @@ async fn snapshot_stream_ends_with_sha256() {
 
 #[tokio::test]
 async fn health_check_knows_only_the_empty_service_name() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let mut health = HealthClient::new(member.channel());
     let check = HealthCheckRequest { service: String::new() };
     assert_eq!(health.check(check).await.unwrap().into_inner().status, 1);

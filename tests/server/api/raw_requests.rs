@@ -13,12 +13,17 @@ use kelson::Config;
 use kelson::config::{RateLimits, Url};
 use kelson::proto::etcdserverpb as pb;
 use prost::Message;
+use test_support::member::Member;
+use test_support::port::free_port;
+use test_support::wait::{PATIENCE, until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::Code;
 
-use crate::common::*;
-use crate::{common, processes};
+use crate::helpers::KELSON;
+use crate::helpers::clients::Connect;
+use crate::helpers::grpc::{self, put};
+use crate::helpers::test_server::TestServer;
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
@@ -52,7 +57,7 @@ fn framed(flag: u8, message: &[u8]) -> Bytes {
 
 /// Sends a raw request and reads the response. Ends the request stream only if `is_whole` is set.
 async fn ask(
-    member: &Member,
+    member: &TestServer,
     method: Method,
     path: &str,
     headers: &[(&str, &str)],
@@ -83,12 +88,12 @@ async fn ask(
     answer
 }
 
-async fn range(member: &Member, headers: &[(&str, &str)], body: Bytes) -> Answer {
+async fn range(member: &TestServer, headers: &[(&str, &str)], body: Bytes) -> Answer {
     ask(member, Method::POST, RANGE, headers, body, true).await
 }
 
 fn range_of(key: &str) -> Vec<u8> {
-    common::range(key, "").encode_to_vec()
+    grpc::range(key, "").encode_to_vec()
 }
 
 fn gzipped(bytes: &[u8]) -> Vec<u8> {
@@ -98,7 +103,7 @@ fn gzipped(bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Sends a gzip-compressed put.
-pub async fn put_compressed(member: &Member, request: &pb::PutRequest) {
+pub async fn put_compressed(member: &TestServer, request: &pb::PutRequest) {
     let body = framed(1, &gzipped(&request.encode_to_vec()));
     let answer = ask(member, Method::POST, "/etcdserverpb.KV/Put", &[("grpc-encoding", "gzip")], body, true).await;
     assert_eq!(answer.code(), "0");
@@ -106,7 +111,7 @@ pub async fn put_compressed(member: &Member, request: &pb::PutRequest) {
 
 #[tokio::test]
 async fn gzip_request_gets_gzip_response() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     member.put("k", "v").await;
     let gzip = [("grpc-encoding", "gzip")];
     let answer = range(&member, &gzip, framed(1, &gzipped(&range_of("k")))).await;
@@ -127,7 +132,7 @@ async fn gzip_request_gets_gzip_response() {
 
 #[tokio::test]
 async fn grpc_timeout_header_is_enforced() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let deadline = |answer: Answer| (answer.code().to_owned(), answer.text());
     let exceeded = ("4".to_owned(), "context deadline exceeded".to_owned());
     let whole = framed(0, &range_of("k"));
@@ -152,7 +157,7 @@ async fn grpc_timeout_header_is_enforced() {
 
 #[tokio::test]
 async fn invalid_method_or_path_is_rejected_as_in_etcd() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let body = framed(0, &range_of("k"));
     let answer = ask(&member, Method::GET, RANGE, &[], body.clone(), true).await;
     assert_eq!((answer.status, answer.code()), (StatusCode::METHOD_NOT_ALLOWED, "13"));
@@ -163,9 +168,9 @@ async fn invalid_method_or_path_is_rejected_as_in_etcd() {
 #[tokio::test]
 async fn http_endpoint_drains_unused_request_body() {
     // Use an HTTP-only listener, because a shared port reserves plaintext HTTP/2 for gRPC.
-    let address = format!("127.0.0.1:{}", common::port::free_port());
+    let address = format!("127.0.0.1:{}", free_port());
     let listen_client_http_urls = vec![Url::parse(&format!("http://{address}")).unwrap()];
-    let _member = Member::start_with(Config { listen_client_http_urls, ..Config::for_test() }).await;
+    let _member = TestServer::start_with(Config { listen_client_http_urls, ..Config::for_test() }).await;
     let stream = TcpStream::connect(&address).await.unwrap();
     let (mut client, connection) = h2::client::handshake(stream).await.unwrap();
     let driver = tokio::spawn(connection);
@@ -188,7 +193,7 @@ async fn http_endpoint_drains_unused_request_body() {
 /// Otherwise ten thousand connections could hold 4 GB of unfinished headers.
 #[tokio::test]
 async fn http1_header_limit_matches_http2() {
-    let member = Member::start_with(Config::for_test()).await;
+    let member = TestServer::start_with(Config::for_test()).await;
     for (header_bytes, is_served) in [(48 << 10, true), (128 << 10, false)] {
         let mut socket = socket(&member).await;
         let header = "y".repeat(header_bytes);
@@ -262,14 +267,14 @@ async fn frames_until(socket: &mut (impl AsyncReadExt + Unpin), mut is_last: imp
     tokio::time::timeout(PATIENCE, reading).await.expect("a frame in time")
 }
 
-async fn socket(member: &Member) -> TcpStream {
+async fn socket(member: &TestServer) -> TcpStream {
     TcpStream::connect(member.endpoint.strip_prefix("http://").unwrap()).await.unwrap()
 }
 
 /// clientv3 3.5.0 sends this `:authority` when it is given a list of endpoints.
 #[tokio::test]
 async fn malformed_authority_is_accepted() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let mut socket = socket(&member).await;
     let call = get(1, b"#initially=[http://127.0.0.1:2379]");
     socket.write_all(&[greeting(&[]), call].concat()).await.unwrap();
@@ -282,7 +287,7 @@ async fn malformed_authority_is_accepted() {
 async fn mass_cancellation_keeps_connection_open() {
     const CALLS: u32 = 100;
     const CANCEL: [u8; 4] = [0, 0, 0, 8];
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let mut socket = socket(&member).await;
     let given_up = (0..CALLS).map(|call| 2 * call + 1);
     let given_up = given_up.flat_map(|stream| [head(stream, RANGE, b"h"), frame(RESET, 0, stream, &CANCEL)].concat());
@@ -298,7 +303,7 @@ async fn mass_cancellation_keeps_connection_open() {
 async fn late_data_for_rejected_calls_keeps_connection_open() {
     const CALLS: u32 = 1200;
     let streams = || (0..CALLS).map(|call| 2 * call + 1);
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let mut socket = socket(&member).await;
     let (mut answers, mut requests) = socket.split();
     let begun: Vec<u8> =
@@ -326,7 +331,7 @@ async fn queued_keepalives_keep_connection_open() {
     const RENEWALS: usize = 30_000;
     // An initial window size of 0 blocks responses, so the server reads no requests.
     const NO_ANSWERS: [u8; 6] = [0, 4, 0, 0, 0, 0];
-    let member = Member::start_with(Config::for_test()).await;
+    let member = TestServer::start_with(Config::for_test()).await;
     let mut socket = socket(&member).await;
     socket.write_all(&greeting(&NO_ANSWERS)).await.unwrap();
     // Until the window update, a client may send only 64 KiB.
@@ -343,13 +348,13 @@ async fn queued_keepalives_keep_connection_open() {
 }
 
 /// Opens a raw HTTP/2 connection.
-async fn connect(member: &Member) -> (h2::client::SendRequest<Bytes>, h2::client::Connection<TcpStream, Bytes>) {
+async fn connect(member: &TestServer) -> (h2::client::SendRequest<Bytes>, h2::client::Connection<TcpStream, Bytes>) {
     h2::client::handshake(socket(member).await).await.unwrap()
 }
 
 /// Sends a complete request without reading the response.
 fn begin(
-    member: &Member,
+    member: &TestServer,
     client: &mut h2::client::SendRequest<Bytes>,
     path: &str,
     body: Bytes,
@@ -360,7 +365,7 @@ fn begin(
 /// Starts a call and ends the request stream only if `is_whole` is set. Dropping the returned
 /// sender cancels an unfinished call.
 fn send(
-    member: &Member,
+    member: &TestServer,
     client: &mut h2::client::SendRequest<Bytes>,
     path: &str,
     body: Bytes,
@@ -385,7 +390,7 @@ const TOO_MANY: usize = 20;
 /// Otherwise each request could hold 2 MiB of memory indefinitely.
 #[tokio::test]
 async fn incomplete_requests_do_not_block_other_writers() {
-    let member = Member::start_with(narrow()).await;
+    let member = TestServer::start_with(narrow()).await;
     let (mut client, connection) = connect(&member).await;
     let driver = tokio::spawn(connection);
     let half = framed(0, &vec![0; 2 << 20]).slice(..1_900_000);
@@ -401,7 +406,7 @@ async fn incomplete_requests_do_not_block_other_writers() {
 /// Otherwise HTTP/2 could buffer 64 MB per connection for streams whose client reads no responses.
 #[tokio::test]
 async fn client_that_sends_without_reading_is_disconnected() {
-    let member = Member::start_with(narrow()).await;
+    let member = TestServer::start_with(narrow()).await;
     // With a zero response window, the server does not consume the requests.
     let (mut client, connection) =
         h2::client::Builder::new().initial_window_size(0).handshake::<_, Bytes>(socket(&member).await).await.unwrap();
@@ -415,7 +420,7 @@ async fn client_that_sends_without_reading_is_disconnected() {
 }
 
 /// Sends a GET request on a new connection. Returns the connection if the request succeeds.
-async fn served(member: &Member, path: &str) -> Option<TcpStream> {
+async fn served(member: &TestServer, path: &str) -> Option<TcpStream> {
     get_on(socket(member).await, path).await
 }
 
@@ -427,7 +432,7 @@ async fn get_on(mut socket: TcpStream, path: &str) -> Option<TcpStream> {
 }
 
 /// Calls `path` with an empty message on a new connection, and returns the start of the response.
-async fn call_once(member: &Member, path: &str) -> Result<Option<Bytes>, h2::Error> {
+async fn call_once(member: &TestServer, path: &str) -> Result<Option<Bytes>, h2::Error> {
     let (mut sender, connection) = connect(member).await;
     tokio::spawn(connection);
     let request = Request::post(format!("http://localhost{path}")).header("content-type", "application/grpc");
@@ -439,7 +444,7 @@ async fn call_once(member: &Member, path: &str) -> Result<Option<Bytes>, h2::Err
 #[tokio::test]
 async fn connection_limit_rejects_new_clients_but_not_probes() {
     const PLACES: usize = 4;
-    let member = Member::start_with(Config { max_connections: PLACES, ..Config::for_test() }).await;
+    let member = TestServer::start_with(Config { max_connections: PLACES, ..Config::for_test() }).await;
     let mut others = Vec::new();
     while let Some(socket) = served(&member, "/version").await {
         others.push(socket);
@@ -463,7 +468,7 @@ async fn connection_limit_reserves_descriptors_for_wal() {
     const FILES: u64 = 256;
     const TURNED_AWAY: &str = "too many connections";
     let directory = tempfile::tempdir().unwrap();
-    let mut member = processes::Member::new(directory.path(), "m");
+    let mut member = Member::new(KELSON, directory.path(), "m");
     member.files_max = Some(FILES);
     member.start("", "new");
     member.ready().await;
@@ -494,7 +499,7 @@ async fn connection_limit_reserves_descriptors_for_wal() {
 
 #[tokio::test]
 async fn excessive_pings_without_calls_get_goaway() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let (mut client, mut connection) = connect(&member).await;
     let mut pings = connection.ping_pong().unwrap();
     let driver = tokio::spawn(connection);
@@ -511,7 +516,7 @@ async fn excessive_pings_without_calls_get_goaway() {
 
 #[tokio::test]
 async fn max_concurrent_streams_is_advertised() {
-    let member = Member::start_with(Config { max_concurrent_streams: 3, ..Config::for_test() }).await;
+    let member = TestServer::start_with(Config { max_concurrent_streams: 3, ..Config::for_test() }).await;
     let (client, connection) = connect(&member).await;
     let driver = tokio::spawn(connection);
     until("its settings", async || client.current_max_send_streams() == 3).await;
@@ -521,8 +526,8 @@ async fn max_concurrent_streams_is_advertised() {
 #[tokio::test]
 async fn rate_limit_rejects_calls_until_next_second() {
     let rate_limits = RateLimits { by_address: 1, by_user: 0 };
-    let member = Member::start_with(Config { rate_limits, ..Config::for_test() }).await;
-    let refusal = async || member.kv().range(common::range("k", "")).await.err().map(|status| refused(&status));
+    let member = TestServer::start_with(Config { rate_limits, ..Config::for_test() }).await;
+    let refusal = async || member.kv().range(grpc::range("k", "")).await.err().map(|status| refused(&status));
     let expected = (Code::ResourceExhausted, "etcdserver: too many requests".to_owned());
     until("a second call in a second", async || refusal().await.as_ref() == Some(&expected)).await;
     until("another second", async || refusal().await.is_none()).await;
@@ -535,11 +540,11 @@ fn refused(status: &tonic::Status) -> (Code, String) {
 #[tokio::test]
 async fn unread_lists_delay_no_other_list_and_stay_complete() {
     const KEYS: usize = 12_800;
-    let member = Member::start_with(Config { unread_answer_bytes: 1, ..Config::for_test() }).await;
+    let member = TestServer::start_with(Config { unread_answer_bytes: 1, ..Config::for_test() }).await;
     let mut kv = member.kv();
     for txn in 0..KEYS / 128 {
-        let puts = (0..128).map(|put| crate::common::put_op(&format!("k{txn:03}{put:03}"), "value"));
-        kv.txn(crate::common::then(puts.collect())).await.unwrap();
+        let puts = (0..128).map(|put| grpc::put_op(&format!("k{txn:03}{put:03}"), "value"));
+        kv.txn(grpc::then(puts.collect())).await.unwrap();
     }
     let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
     let (mut sender, connection) = connect(&member).await;

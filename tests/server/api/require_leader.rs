@@ -6,10 +6,12 @@ use kelson::proto::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use pb::watch_client::WatchClient;
+use test_support::wait::until;
 use tonic::{Code, Request};
 
-use crate::common::members::*;
-use crate::common::*;
+use crate::helpers::embedded_cluster::*;
+use crate::helpers::grpc::{Duplex, put, range, refusal, refused};
+use crate::helpers::test_server::TestServer;
 
 fn asking<T>(message: T, has_leader: bool) -> Request<T> {
     let mut request = Request::new(message);
@@ -79,7 +81,7 @@ async fn require_leader_rejects_calls_and_ends_streams_without_leader() {
 
 #[tokio::test]
 async fn require_leader_has_no_effect_with_leader() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let mut kv = member.kv();
     let revision = kv.put(asking(put("k", "v"), true)).await.unwrap().into_inner().header.unwrap().revision;
     let mut client = member.watch();

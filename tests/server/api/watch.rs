@@ -4,12 +4,13 @@ use kelson::proto::etcdserverpb as pb;
 use pb::watch_create_request::FilterType;
 use pb::watch_request::RequestUnion;
 
-use crate::common::*;
+use crate::helpers::grpc::{Duplex, bytes, delete, event, put, put_op, text, then};
+use crate::helpers::test_server::TestServer;
 
 struct Stream(Duplex<pb::WatchRequest, pb::WatchResponse>);
 
 impl Stream {
-    fn open(member: &Member) -> Self {
+    fn open(member: &TestServer) -> Self {
         let mut client = member.watch();
         Self(Duplex::open(|requests| async move { client.watch(requests).await }))
     }
@@ -52,7 +53,7 @@ fn line(text: &str, revision: i64) -> (String, i64) {
 
 #[tokio::test]
 async fn delivers_events_in_range_in_order() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let mut stream = Stream::open(&member);
     stream.create(watch("k", "l")).await;
     member.put("k1", "a").await;
@@ -66,7 +67,7 @@ async fn delivers_events_in_range_in_order() {
 
 #[tokio::test]
 async fn history_and_live_events_join_without_gaps_or_duplicates() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     for i in 2..=200 {
         member.put("k", &i.to_string()).await;
     }
@@ -84,7 +85,7 @@ async fn history_and_live_events_join_without_gaps_or_duplicates() {
 
 #[tokio::test]
 async fn prev_kv_is_set_for_updates_and_deletes() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let mut stream = Stream::open(&member);
     stream.create(pb::WatchCreateRequest { prev_kv: true, ..watch("k", "") }).await;
     member.put("k", "1").await;
@@ -100,7 +101,7 @@ async fn prev_kv_is_set_for_updates_and_deletes() {
 
 #[tokio::test]
 async fn noput_filter_delivers_only_deletes() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let mut stream = Stream::open(&member);
     let only_deletions = pb::WatchCreateRequest { filters: vec![FilterType::Noput.into()], ..watch("k", "") };
     stream.create(only_deletions).await;
@@ -111,7 +112,7 @@ async fn noput_filter_delivers_only_deletes() {
 
 #[tokio::test]
 async fn watch_from_compacted_revision_is_canceled() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     for _ in 0..5 {
         member.put("k", "").await;
     }
@@ -127,7 +128,7 @@ async fn watch_from_compacted_revision_is_canceled() {
 
 #[tokio::test]
 async fn watchers_on_one_stream_are_canceled_independently() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let mut stream = Stream::open(&member);
     let first = stream.create(watch("a", "")).await;
     let second = stream.create(watch("a", "")).await;
@@ -142,7 +143,7 @@ async fn watchers_on_one_stream_are_canceled_independently() {
 
 #[tokio::test]
 async fn progress_response_follows_all_earlier_events() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let mut stream = Stream::open(&member);
     stream.create(watch("k", "l")).await;
     for i in 0..20 {
@@ -167,7 +168,7 @@ async fn progress_response_follows_all_earlier_events() {
 
 #[tokio::test]
 async fn lease_revoke_emits_deletes_in_one_revision() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let mut stream = Stream::open(&member);
     stream.create(watch("k", "l")).await;
     member.lease().lease_grant(pb::LeaseGrantRequest { ttl: 600, id: 7 }).await.unwrap();

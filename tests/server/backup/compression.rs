@@ -70,7 +70,7 @@ async fn the_flags_decide_what_is_compressed() {
             fs::write(path, "MDEyMzQ1Njc4OWFiY2RlZmdoaWprbG1ub3BxcnN0dXY=").unwrap();
             flags.push(format!("--encryption-key-file={}", path.display()));
         }
-        let mut member = Member::new(scratch.path(), "m").with(&flags);
+        let mut member = Member::new(KELSON, scratch.path(), "m").with_flags(&flags);
         member.start(&initial_cluster([&member]), "new");
         member.ready().await;
         until("a base backup", async || member.log().contains("backup written")).await;

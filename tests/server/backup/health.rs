@@ -1,9 +1,11 @@
 //! `/readyz/backup` passes only while the newest state can be restored, and the leader repairs the
 //! chain without waiting for a write.
 
+use test_support::bucket_server::Quirks;
+use test_support::member::start_all;
+
 use super::*;
-use crate::bucket_server::Quirks;
-use crate::members::metric;
+use crate::cluster::multi_process::metric;
 
 fn flip_last_byte(path: &Path) {
     let mut bytes = fs::read(path).unwrap();
@@ -158,7 +160,7 @@ async fn expiry_keeps_the_fallback_of_a_corrupt_base_backup() {
 async fn unconfirmed_uploads_stay_and_unlisted_ones_are_reported() {
     let (scratch, store) = (tempfile::tempdir().unwrap(), BucketServer::start(1));
     let flags = ["--backup-url=s3://b", "--backup-log-interval=20ms"].map(str::to_owned);
-    let mut member = Member::new(scratch.path(), "m").with(&flags);
+    let mut member = Member::new(KELSON, scratch.path(), "m").with_flags(&flags);
     member.environment = network::s3(&store.url, &[]);
     store.set_quirks(Quirks { fails_reads: true, ..Quirks::default() });
     member.start(&initial_cluster([&member]), "new");
@@ -189,7 +191,7 @@ async fn nothing_is_written_beneath_an_unmounted_volume() {
     let scratch = tempfile::tempdir().unwrap();
     let backups = scratch.path().canonicalize().unwrap().join("backups");
     let flags = [format!("--backup-dir={}", backups.display()), "--backup-log-interval=20ms".to_owned()];
-    let mut member = Member::new(scratch.path(), "m").with(&flags);
+    let mut member = Member::new(KELSON, scratch.path(), "m").with_flags(&flags);
     member.start(&initial_cluster([&member]), "new");
     until("a base backup", async || member.log().contains("backup written")).await;
     member.stop().await;
@@ -220,8 +222,8 @@ async fn a_graceful_stop_of_all_members_uploads_the_last_writes() {
         let scratch = tempfile::tempdir().unwrap();
         let backups = scratch.path().join("backups");
         let flags = [format!("--backup-dir={}", backups.display()), "--backup-log-interval=1h".to_owned()];
-        let mut members = ["a", "b", "c"].map(|name| Member::new(scratch.path(), name).with(&flags));
-        crate::processes::start_all(&mut members).await;
+        let mut members = ["a", "b", "c"].map(|name| Member::new(KELSON, scratch.path(), name).with_flags(&flags));
+        start_all(&mut members).await;
         until("a base backup", async || members.iter().any(|member| member.log().contains("backup written"))).await;
         let (revision, _) = members[0].client().put("key", "last").await;
         futures_util::future::join_all(members.iter_mut().map(Member::stop)).await;

@@ -32,14 +32,17 @@ use kelson::testing::Cluster;
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
+use test_support::bucket_server::BucketServer;
+use test_support::member::{Member, initial_cluster};
+use test_support::wait::{PATIENCE, until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::transport::Channel;
 
-use crate::bucket_server::BucketServer;
-use crate::common;
-use crate::common::{bytes, delete, delete_op, put, put_op, then, until};
-use crate::processes::{KELSON, Member, initial_cluster};
+use crate::helpers::KELSON;
+use crate::helpers::clients::Connect;
+use crate::helpers::grpc::{bytes, delete, delete_op, put, put_op, then};
+use crate::helpers::test_server::TestServer;
 
 /// A fingerprint of the full state: the hash of its records plus its metadata.
 type Seen = (HashKv, Meta);
@@ -393,7 +396,7 @@ async fn crash_during_upload_leaves_a_valid_backup() {
         "--backup-interval=10ms".to_owned(),
         "--backup-log-interval=10ms".to_owned(),
     ];
-    let mut member = Member::new(scratch.path(), "m").with(&flags);
+    let mut member = Member::new(KELSON, scratch.path(), "m").with_flags(&flags);
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     let value = "v".repeat(10_000);
@@ -474,7 +477,7 @@ async fn cli_lists_verifies_drills_and_restores() {
     let (code, said) = kelson(&["restore", "--from", &from, "--at", &at, "--data-dir", &data]);
     assert!(code == 0 && said.contains(&format!("revision {wanted}")), "{said}");
     let config = kelson::Config { data_dir: Some(data.clone().into()), ..kelson::Config::for_test() };
-    let member = common::Member::start_with(config).await;
+    let member = TestServer::start_with(config).await;
     assert_eq!(member.get("/precious").await.as_deref(), Some("here"));
     assert_eq!(member.revision().await, wanted);
     member.shutdown().await;
@@ -753,7 +756,7 @@ async fn backs_up_to_google_cloud_storage() {
     let environment = [("GOOGLE_BASE_URL", store.url.clone()), ("GOOGLE_BEARER_TOKEN", "token".to_owned())];
     let from = "gs://bucket/some/prefix";
     let flags = ["--backup-url=gs://bucket/some/prefix", "--backup-interval=1s", "--backup-log-interval=20ms"];
-    let mut member = Member::new(scratch.path(), "m").with(&flags.map(str::to_owned));
+    let mut member = Member::new(KELSON, scratch.path(), "m").with_flags(&flags);
     member.environment = environment.to_vec();
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
@@ -782,7 +785,7 @@ async fn flaky_s3_store_causes_no_lost_or_torn_backups() {
     ];
     let from = "s3://bucket/some/prefix";
     let flags = ["--backup-url=s3://bucket/some/prefix", "--backup-interval=1s", "--backup-log-interval=20ms"];
-    let mut member = Member::new(scratch.path(), "m").with(&flags.map(str::to_owned));
+    let mut member = Member::new(KELSON, scratch.path(), "m").with_flags(&flags);
     member.environment = environment.to_vec();
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
@@ -820,7 +823,7 @@ async fn flaky_s3_store_causes_no_lost_or_torn_backups() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(6 * common::PATIENCE, kept).await.expect("all to be kept");
+    tokio::time::timeout(6 * PATIENCE, kept).await.expect("all to be kept");
     member.stop().await;
 
     let (code, said) = ask(&["backup", "verify", "--from", from]);

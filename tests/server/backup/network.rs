@@ -6,14 +6,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use test_support::authority::Authority;
+use test_support::bucket_server::BucketServer;
+use test_support::member::{Member, initial_cluster};
+use test_support::wait::{PATIENCE, until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::kelson_knowing;
-use crate::authority::Authority;
-use crate::bucket_server::BucketServer;
-use crate::common::until;
-use crate::processes::{Member, initial_cluster};
+use crate::helpers::KELSON;
 
 type Variables = Vec<(&'static str, String)>;
 
@@ -27,8 +28,8 @@ pub fn s3(endpoint: &str, more: &[(&'static str, &str)]) -> Variables {
 /// Runs a member until its backup can be restored.
 pub async fn back_up(url: &str, environment: &Variables) {
     let scratch = tempfile::tempdir().unwrap();
-    let mut member =
-        Member::new(scratch.path(), "m").with(&[format!("--backup-url={url}"), "--backup-log-interval=20ms".into()]);
+    let mut member = Member::new(KELSON, scratch.path(), "m")
+        .with_flags(&[format!("--backup-url={url}"), "--backup-log-interval=20ms".to_owned()]);
     member.environment.clone_from(environment);
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
@@ -187,7 +188,7 @@ async fn a_member_gets_its_token_from_the_azure_cli() {
     let az = scratch.path().join("az");
     std::fs::write(&az, format!("#!/bin/sh\necho '{token}'\n")).unwrap();
     std::fs::set_permissions(az, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-    let mut member = Member::new(scratch.path(), "m").with(&["--backup-url=az://b/p".to_owned()]);
+    let mut member = Member::new(KELSON, scratch.path(), "m").with_flags(&["--backup-url=az://b/p"]);
     member.environment = vec![
         ("PATH", scratch.path().display().to_string()),
         ("AZURE_USE_AZURE_CLI", "true".to_owned()),
@@ -195,7 +196,7 @@ async fn a_member_gets_its_token_from_the_azure_cli() {
         ("AZURE_STORAGE_ENDPOINT", format!("http://{}", store.local_addr().unwrap())),
     ];
     member.start(&initial_cluster([&member]), "new");
-    let (mut socket, _) = tokio::time::timeout(crate::common::PATIENCE, store.accept()).await.unwrap().unwrap();
+    let (mut socket, _) = tokio::time::timeout(PATIENCE, store.accept()).await.unwrap().unwrap();
     let mut headers = String::new();
     while !headers.ends_with("\r\n\r\n") {
         headers.push(socket.read_u8().await.unwrap().into());

@@ -18,12 +18,13 @@ use kelson::proto::etcdserverpb::kv_client::KvClient;
 use kelson::{Config, Server};
 use parking_lot::Mutex;
 use tempfile::TempDir;
+use test_support::bucket_server::{BucketServer, Quirks, Rejection};
+use test_support::wait::{PATIENCE, until};
 
 use super::network::{back_up, s3};
 use super::{NEVER_AGAIN, catalogue, kelson, kelson_knowing, kept, live, quick, shutdown, start};
-use crate::bucket_server::{BucketServer, Quirks, Rejection};
-use crate::common::{PATIENCE, put, until};
-use crate::processes::KELSON;
+use crate::helpers::KELSON;
+use crate::helpers::grpc::put;
 
 /// Returns a backup with one base and a segment for each of 13 steps, and its last revision.
 async fn backup() -> (TempDir, i64) {

@@ -1,12 +1,13 @@
 //! The requests that a leader sends to an object store, and its reaction when they fail.
 
+use test_support::bucket_server::Rejection;
+
 use super::*;
-use crate::bucket_server::Rejection;
-use crate::members::metric;
+use crate::cluster::multi_process::metric;
 
 async fn start_member(dir: &Path, store: &BucketServer, flags: &[&str]) -> Member {
     let flags = ["--backup-url=s3://b", "--backup-log-interval=20ms"].iter().chain(flags);
-    let mut member = Member::new(dir, "m").with(&flags.map(ToString::to_string).collect::<Vec<_>>());
+    let mut member = Member::new(KELSON, dir, "m").with_flags(&flags.map(ToString::to_string).collect::<Vec<_>>());
     member.environment = network::s3(&store.url, &[]);
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;

@@ -11,17 +11,18 @@ use kelson::proto::kms::key_management_service_server::KeyManagementService;
 use kelson::proto::kms::{
     DecryptRequest, DecryptResponse, EncryptRequest, EncryptResponse, StatusRequest, StatusResponse,
 };
+use test_support::bucket_server::Quirks;
+use test_support::member::start_all;
+use test_support::random::Random;
+use test_support::wait::until_unchanged;
 use tokio::net::UnixListener;
 use tonic::{Request, Response, Status};
 
 use super::*;
-use crate::bucket_server::Quirks;
-use crate::clients::Client;
-use crate::encryption::serve_plugin;
-use crate::members::metric;
-use crate::operator::random::Random;
-use crate::processes::{leader, start_all};
-use crate::progress::until_unchanged;
+use crate::cluster::multi_process::metric;
+use crate::helpers::clients::Client;
+use crate::helpers::processes::leader;
+use crate::security::encryption::serve_plugin;
 
 /// A KMS whose keys are numbers. It does not really encrypt.
 #[derive(Default)]
@@ -104,7 +105,7 @@ async fn run_schedule(seed: u64) {
          --backup-retention={retention}s --encryption-kms={kms}"
     );
     let flags: Vec<String> = flags.split(' ').map(str::to_owned).collect();
-    let mut members = ["a", "b", "c"].map(|name| Member::new(scratch.path(), name).with(&flags));
+    let mut members = ["a", "b", "c"].map(|name| Member::new(KELSON, scratch.path(), name).with_flags(&flags));
     members.iter_mut().for_each(|member| member.environment = network::s3(&store.url, &[]));
     start_all(&mut members).await;
     let (client, clock) = (Client::of(&members), Clock::system());
@@ -179,7 +180,7 @@ async fn health_follows_rotations_and_outages_of_the_kms() {
     let (keys, kms, _task) = Kms::start(scratch.path());
     let (from, kms) = (scratch.path().join("backups").display().to_string(), format!("--encryption-kms={kms}"));
     let flags = [format!("--backup-dir={from}"), "--backup-log-interval=20ms".to_owned(), kms.clone()];
-    let mut member = Member::new(scratch.path(), "m").with(&flags);
+    let mut member = Member::new(KELSON, scratch.path(), "m").with_flags(&flags);
     keys.has_unknown_version.store(true, Ordering::SeqCst);
     member.start(&initial_cluster([&member]), "new");
     assert!(member.ended().await.1.contains("expected v2 or v2beta1"));

@@ -10,11 +10,12 @@ use kelson::proto::etcdserverpb::Member;
 use kelson::proto::etcdserverpb::kv_client::KvClient;
 use kelson::proto::peer::JoinRequest;
 use kelson::{Config, Server};
+use test_support::port::free_url;
+use test_support::wait::{PATIENCE, until};
 use tonic::Request;
 
-use crate::common::members::{channel, configs, id, leader_at, shutdown, start};
-use crate::common::port::free_url;
-use crate::common::{PATIENCE, put, range, until};
+use crate::helpers::embedded_cluster::{channel, configs, id, leader_at, shutdown, start};
+use crate::helpers::grpc::{put, range};
 
 fn role(observer: &Server, id: u64) -> Option<Role> {
     autopilot::status(observer.node()).members.iter().find(|member| member.id == id).map(|member| member.role)

@@ -10,11 +10,12 @@ use kelson::proto::etcdserverpb as pb;
 use kelson::{Config, Server};
 use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;
+use test_support::wait::until;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use crate::common::members::*;
-use crate::common::*;
+use crate::helpers::embedded_cluster::*;
+use crate::helpers::grpc::{delete, put, put_op, range, refusal, refused, then};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 

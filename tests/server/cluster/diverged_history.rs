@@ -16,12 +16,14 @@ use kelson::internal::storage::fs::RealDisk;
 use kelson::internal::storage::wal::{Wal, WalOptions};
 use kelson::proto::{Put, Record};
 use kelson::{Config, Server};
+use test_support::member::{Member, initial_cluster, start_all};
+use test_support::port::free_url;
+use test_support::wait::{PATIENCE, until};
 
-use crate::clients::{Client, assert_same};
-use crate::common::port::free_url;
-use crate::common::{PATIENCE, until};
-use crate::data_files::manifest_index;
-use crate::processes::{KELSON, Member, initial_cluster, leader, start_all, start_three};
+use crate::helpers::KELSON;
+use crate::helpers::clients::{Client, Connect, assert_same};
+use crate::helpers::processes::{leader, start_three};
+use crate::storage::data_files::manifest_index;
 
 const ROLLED_BACK: &str = "was rolled back";
 const OTHER_SNAPSHOT: &str = "was not restored from the same snapshot";
@@ -221,7 +223,7 @@ fn start_restored(member: &mut Member, cluster: &str, file: &Path, flags: &[&str
 #[tokio::test]
 async fn a_member_restored_to_other_data_exits_and_the_rest_serve() {
     let root = tempfile::tempdir().unwrap();
-    let mut members = ["a", "b", "c"].map(|name| Member::new(root.path(), name));
+    let mut members = ["a", "b", "c"].map(|name| Member::new(KELSON, root.path(), name));
     let (cluster, file) = (initial_cluster(&members), snapshot(root.path(), "same", 9));
     for member in &mut members[..2] {
         start_restored(member, &cluster, &file, &[]);
@@ -262,7 +264,7 @@ async fn a_member_restored_to_other_data_exits_and_the_rest_serve() {
 #[tokio::test]
 async fn members_restored_from_three_snapshots_never_form_a_cluster() {
     let root = tempfile::tempdir().unwrap();
-    let mut members = ["a", "b", "c"].map(|name| Member::new(root.path(), name));
+    let mut members = ["a", "b", "c"].map(|name| Member::new(KELSON, root.path(), name));
     let cluster = initial_cluster(&members);
     for member in &mut members {
         let file = snapshot(root.path(), &member.name, 9);
@@ -278,7 +280,7 @@ async fn members_restored_from_three_snapshots_never_form_a_cluster() {
 async fn a_fetched_snapshot_replaces_an_uncommitted_tail_of_an_older_term() {
     let root = tempfile::tempdir().unwrap();
     let flags = ["--snapshot-log-bytes=1", "--snapshot-count=5", "--snapshot-catchup-entries=1"].map(str::to_owned);
-    let mut members = ["a", "b", "c"].map(|name| Member::new(root.path(), name).with(&flags));
+    let mut members = ["a", "b", "c"].map(|name| Member::new(KELSON, root.path(), name).with_flags(&flags));
     start_all(&mut members).await;
     let client = Client::of(&members);
     until("the log is purged", async || {

@@ -5,10 +5,11 @@ use kelson::proto::etcdserverpb as pb;
 use kelson::testing::Cluster;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
+use test_support::port::free_url;
 use tonic::Request;
 use tonic::transport::Channel;
 
-use crate::common::{put, range};
+use crate::helpers::grpc::{put, range};
 
 const LEASE: i64 = 7;
 
@@ -108,7 +109,7 @@ async fn membership_change_in_flight_moves_to_the_next_leader() {
     join_all((0..3).map(|index| call_beyond_term(cluster.member(index).channel(), 0))).await;
     cluster.pause(leader).await;
     let mut client = pb::cluster_client::ClusterClient::new(cluster.member((leader + 1) % 3).channel());
-    let request = pb::MemberAddRequest { peer_ur_ls: vec![crate::common::port::free_url()], is_learner: true };
+    let request = pb::MemberAddRequest { peer_ur_ls: vec![free_url()], is_learner: true };
     let kill = async {
         // If this is too short, the request merely arrives after the kill.
         tokio::time::sleep(std::time::Duration::from_millis(200)).await;

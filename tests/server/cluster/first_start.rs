@@ -2,12 +2,14 @@
 //! `--initial-*` flags, TCP probes, and peers that run etcd.
 
 use kelson::proto::etcdserverpb as pb;
+use test_support::member::{Member, initial_cluster};
+use test_support::port::free_url;
+use test_support::wait::until;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::common::until;
-use crate::port::free_url;
-use crate::processes::{Member, initial_cluster};
+use crate::helpers::KELSON;
+use crate::helpers::clients::Connect;
 
 const RECORD: &str = "member/first-start";
 const NOTHING_IMPORTED: &str = "--migrate-from-etcd imported nothing";
@@ -18,8 +20,8 @@ async fn await_log(member: &Member, text: &str) {
 
 /// Starts the cluster of `a`, and adds `b` as a learner without starting it.
 async fn leader_and_learner(root: &std::path::Path) -> [Member; 2] {
-    let mut leader = Member::new(root, "a");
-    let learner = Member::new(root, "b");
+    let mut leader = Member::new(KELSON, root, "a");
+    let learner = Member::new(KELSON, root, "b");
     leader.start("", "");
     leader.ready().await;
     let request = pb::MemberAddRequest { peer_ur_ls: vec![learner.peer_url.clone()], is_learner: true };
@@ -44,7 +46,7 @@ async fn interrupt(member: &mut Member, cluster: &str, state: &str) {
 async fn an_interrupted_join_resumes_without_flags() {
     let root = tempfile::tempdir().unwrap();
     let [leader, learner] = leader_and_learner(root.path()).await;
-    let mut learner = learner.with(&["--migrate-from-etcd".to_owned()]);
+    let mut learner = learner.with_flags(&["--migrate-from-etcd"]);
     let cluster = initial_cluster([&leader, &learner]);
     interrupt(&mut learner, &cluster, "existing").await;
     assert!(learner.data.join("member/snap/db").is_file());
@@ -59,7 +61,7 @@ async fn an_interrupted_join_resumes_without_flags() {
 async fn a_join_resumes_from_the_record_alone_unless_it_is_corrupt() {
     let root = tempfile::tempdir().unwrap();
     let [leader, mut learner] = leader_and_learner(root.path()).await;
-    let record = include_str!("../fixtures/first-start-1.json")
+    let record = include_str!("../../fixtures/first-start-1.json")
         .replace("\"http://127.0.0.1:1\"", &format!("{:?}", leader.peer_url))
         .replace("\"http://127.0.0.1:2\"", &format!("{:?}", learner.peer_url));
     std::fs::create_dir_all(learner.data.join("member")).unwrap();
@@ -77,7 +79,7 @@ async fn a_join_resumes_from_the_record_alone_unless_it_is_corrupt() {
 #[tokio::test]
 async fn an_interrupted_bootstrap_resumes_as_one_cluster() {
     let root = tempfile::tempdir().unwrap();
-    let mut members = ["a", "b"].map(|name| Member::new(root.path(), name));
+    let mut members = ["a", "b"].map(|name| Member::new(KELSON, root.path(), name));
     let cluster = initial_cluster(&members);
     for member in &mut members {
         interrupt(member, &cluster, "new").await;
@@ -88,7 +90,7 @@ async fn an_interrupted_bootstrap_resumes_as_one_cluster() {
 #[tokio::test]
 async fn an_interrupted_bootstrap_resumes_with_the_state_existing() {
     let root = tempfile::tempdir().unwrap();
-    let mut members = ["a", "b"].map(|name| Member::new(root.path(), name));
+    let mut members = ["a", "b"].map(|name| Member::new(KELSON, root.path(), name));
     let cluster = initial_cluster(&members);
     for member in &mut members {
         interrupt(member, &cluster, "new").await;
@@ -103,12 +105,12 @@ async fn an_interrupted_bootstrap_resumes_with_the_state_existing() {
 #[tokio::test]
 async fn an_interrupted_bootstrap_needs_no_second_discovery() {
     let root = tempfile::tempdir().unwrap();
-    let mut service = Member::new(root.path(), "service");
+    let mut service = Member::new(KELSON, root.path(), "service");
     service.start("", "");
     service.ready().await;
     service.client().put("/_etcd/registry/t/_config/size", "2").await;
     let flags = [format!("--discovery-endpoints={}", service.client_url), "--discovery-token=t".to_owned()];
-    let mut members = ["a", "b"].map(|name| Member::new(root.path(), name).with(&flags));
+    let mut members = ["a", "b"].map(|name| Member::new(KELSON, root.path(), name).with_flags(&flags));
     futures_util::future::join_all(members.iter_mut().map(|member| interrupt(member, "", ""))).await;
     service.kill();
     assert_one_cluster_without_flags(&mut members).await;
@@ -117,7 +119,7 @@ async fn an_interrupted_bootstrap_needs_no_second_discovery() {
 #[tokio::test]
 async fn an_interrupted_self_healing_member_does_not_bootstrap_alone() {
     let root = tempfile::tempdir().unwrap();
-    let mut members = ["a", "b"].map(|name| Member::new(root.path(), name).with(&["--self-heal".to_owned()]));
+    let mut members = ["a", "b"].map(|name| Member::new(KELSON, root.path(), name).with_flags(&["--self-heal"]));
     let cluster = initial_cluster(&members);
     for member in &mut members {
         member.start(&cluster, "new");
@@ -141,7 +143,7 @@ async fn assert_one_cluster_without_flags(members: &mut [Member; 2]) {
 #[tokio::test]
 async fn an_interrupted_bootstrap_without_a_record_does_not_continue_alone() {
     let root = tempfile::tempdir().unwrap();
-    let mut members = ["a", "b"].map(|name| Member::new(root.path(), name));
+    let mut members = ["a", "b"].map(|name| Member::new(KELSON, root.path(), name));
     let cluster = initial_cluster(&members);
     let member = &mut members[0];
     interrupt(member, &cluster, "new").await;
@@ -153,7 +155,7 @@ async fn an_interrupted_bootstrap_without_a_record_does_not_continue_alone() {
 #[tokio::test]
 async fn a_member_without_a_quorum_passes_a_tcp_probe_but_no_health_check() {
     let root = tempfile::tempdir().unwrap();
-    let mut members = ["a", "b"].map(|name| Member::new(root.path(), name));
+    let mut members = ["a", "b"].map(|name| Member::new(KELSON, root.path(), name));
     let cluster = initial_cluster(&members);
     members[0].start(&cluster, "new");
     await_log(&members[0], "accepting TCP probes").await;
@@ -191,7 +193,7 @@ async fn a_member_without_data_says_that_its_peer_runs_etcd() {
     let root = tempfile::tempdir().unwrap();
     let etcd = fake_etcd_peer().await;
     let start = |name: &str, flags: &[String], state: &str| {
-        let mut member = Member::new(root.path(), name).with(flags);
+        let mut member = Member::new(KELSON, root.path(), name).with_flags(flags);
         member.start(&format!("etcd={etcd},{name}={}", member.peer_url), state);
         member
     };
@@ -210,7 +212,7 @@ async fn a_member_without_data_says_that_its_peer_runs_etcd() {
 #[tokio::test]
 async fn an_import_of_nothing_warns_on_every_start() {
     let root = tempfile::tempdir().unwrap();
-    let mut member = Member::new(root.path(), "a").with(&["--migrate-from-etcd".to_owned()]);
+    let mut member = Member::new(KELSON, root.path(), "a").with_flags(&["--migrate-from-etcd"]);
     for _ in 0..2 {
         member.start("", "");
         member.ready().await;

@@ -3,9 +3,10 @@
 use kelson::Config;
 use kelson::config::{ClusterState, Url};
 use kelson::proto::etcdserverpb as pb;
+use test_support::port::free_port;
 
-use crate::common::port::free_port;
-use crate::common::{Member, range};
+use crate::helpers::grpc::range;
+use crate::helpers::test_server::TestServer;
 
 fn url(port: u16) -> Url {
     Url::parse(&format!("http://127.0.0.1:{port}")).unwrap()
@@ -29,9 +30,9 @@ async fn force_new_cluster_keeps_data_and_accepts_new_members() {
     let data = tempfile::tempdir().unwrap();
     let ports = [(); 3].map(|()| free_port());
     let (a, b, c) = tokio::join!(
-        Member::start_with(config(data.path(), ports, 0)),
-        Member::start_with(config(data.path(), ports, 1)),
-        Member::start_with(config(data.path(), ports, 2)),
+        TestServer::start_with(config(data.path(), ports, 0)),
+        TestServer::start_with(config(data.path(), ports, 1)),
+        TestServer::start_with(config(data.path(), ports, 2)),
     );
     for n in 0..50 {
         let member = [&a, &b, &c][n % 3];
@@ -52,7 +53,7 @@ async fn force_new_cluster_keeps_data_and_accepts_new_members() {
     );
     b.shutdown().await;
 
-    let alone = Member::start_with(forced()).await;
+    let alone = TestServer::start_with(forced()).await;
     let after = alone.range(range("k", "l")).await;
     assert_eq!(after.kvs, before.kvs);
     let header = after.header.unwrap();
@@ -64,7 +65,7 @@ async fn force_new_cluster_keeps_data_and_accepts_new_members() {
     alone.shutdown().await;
 
     // New members can join the forced cluster.
-    let alone = Member::start_with(forced()).await;
+    let alone = TestServer::start_with(forced()).await;
     assert_eq!(alone.get("after").await.as_deref(), Some("the disaster"));
     let peer_ur_ls = vec![url(ports[1]).to_string()];
     let add = pb::MemberAddRequest { peer_ur_ls, is_learner: false };
@@ -73,7 +74,7 @@ async fn force_new_cluster_keeps_data_and_accepts_new_members() {
     let mut joining = config(data.path(), ports, 1);
     joining.initial_cluster_state = ClusterState::Existing;
     joining.initial_cluster.remove("c");
-    let joined = Member::start_with(joining).await;
+    let joined = TestServer::start_with(joining).await;
     assert_eq!(joined.range(range("k", "l")).await.count, 50);
     // The former third member counts as removed.
     let old =
@@ -85,7 +86,7 @@ async fn force_new_cluster_keeps_data_and_accepts_new_members() {
 
     // A flag left in the configuration must not remove members a second time.
     let (alone, joined) =
-        tokio::join!(Member::start_with(forced()), Member::start_with(config(data.path(), ports, 1)),);
+        tokio::join!(TestServer::start_with(forced()), TestServer::start_with(config(data.path(), ports, 1)),);
     let list = pb::MemberListRequest { linearizable: true };
     assert_eq!(alone.cluster().member_list(list).await.unwrap().into_inner().members.len(), 2);
     joined.shutdown().await;
@@ -97,13 +98,13 @@ async fn force_new_cluster_keeps_data_and_accepts_new_members() {
 async fn force_new_cluster_on_single_member_changes_nothing() {
     let data = tempfile::tempdir().unwrap();
     let on_disk = || Config { data_dir: Some(data.path().join("data")), ..Config::for_test() };
-    let member = Member::start_with(on_disk()).await;
+    let member = TestServer::start_with(on_disk()).await;
     for _ in 0..3 {
         member.put("k", "v").await;
     }
     let before = member.range(range("k", "")).await;
     member.kill();
-    let member = Member::start_with(Config { force_new_cluster: true, ..on_disk() }).await;
+    let member = TestServer::start_with(Config { force_new_cluster: true, ..on_disk() }).await;
     let after = member.range(range("k", "")).await;
     assert_eq!((after.kvs, after.header.unwrap().revision), (before.kvs, before.header.unwrap().revision));
     member.shutdown().await;

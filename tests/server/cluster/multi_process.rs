@@ -9,16 +9,21 @@ use std::time::Duration;
 use kelson::proto::etcdserverpb as pb;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use rustix::process::Signal;
+use test_support::authority::{Authority, Leaf};
+use test_support::etcd::tool;
+use test_support::member::{Member, initial_cluster, start_all};
+use test_support::namespaces::Network;
+use test_support::route::Route;
+use test_support::skip;
+use test_support::wait::{PATIENCE, until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::{Code, Status};
 
-use crate::authority::{Authority, Leaf};
-use crate::clients::{Client, Renewing, Route, Writer, ask_peer, assert_same};
-use crate::common::{refusal, refused, until};
-use crate::namespaces::Network;
-use crate::processes::{KELSON, Member, initial_cluster, leader, skip, start_three};
-use crate::{common, processes};
+use crate::helpers::KELSON;
+use crate::helpers::clients::{Client, Connect, Renewing, Writer, ask_peer, assert_same};
+use crate::helpers::grpc::{self, refusal, refused};
+use crate::helpers::processes::{leader, start_three};
 
 fn first_eight_bytes(bytes: &[u8]) -> u64 {
     u64::from_be_bytes(digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes).as_ref()[..8].try_into().unwrap())
@@ -32,7 +37,7 @@ async fn static_bootstrap_yields_same_ids_as_etcd() {
     let mut acknowledged = BTreeMap::new();
     for (place, member) in members.iter().enumerate() {
         let (key, value) = (format!("from-{}", member.name), place.to_string());
-        client.kv(place).put(common::put(&key, &value)).await.unwrap();
+        client.kv(place).put(grpc::put(&key, &value)).await.unwrap();
         acknowledged.insert(key, value);
         for reader in 0..members.len() {
             assert_eq!(client.all(reader).await.unwrap().0, acknowledged);
@@ -69,7 +74,7 @@ async fn stops_after(member: &mut Member, logged: &str) {
 #[tokio::test]
 async fn leaderless_member_exits_cleanly_on_sigterm() {
     let directory = tempfile::tempdir().unwrap();
-    let [mut a, mut b, mut c] = ["a", "b", "c"].map(|name| Member::new(directory.path(), name));
+    let [mut a, mut b, mut c] = ["a", "b", "c"].map(|name| Member::new(KELSON, directory.path(), name));
     let cluster = initial_cluster([&a, &b, &c]);
     a.start(&cluster, "new");
     stops_after(&mut a, "serving peer traffic").await;
@@ -83,7 +88,7 @@ async fn leaderless_member_exits_cleanly_on_sigterm() {
     until(serves, async || a.log().contains(serves)).await;
     b.kill();
     let client = a.client();
-    let put = tokio::spawn(async move { client.kv(0).put(common::put("k", "v")).await });
+    let put = tokio::spawn(async move { client.kv(0).put(grpc::put("k", "v")).await });
     stops_after(&mut a, serves).await;
     put.await.unwrap().unwrap_err();
     b.restart();
@@ -93,8 +98,8 @@ async fn leaderless_member_exits_cleanly_on_sigterm() {
 #[tokio::test]
 async fn stalled_bootstrap_logs_missing_peers_and_suspect_flags() {
     let directory = tempfile::tempdir().unwrap();
-    let [mut a, b, c] = ["a", "b", "c"].map(|name| Member::new(directory.path(), name));
-    let mut b = b.with(&["--initial-cluster-token=another".to_owned()]);
+    let [mut a, b, c] = ["a", "b", "c"].map(|name| Member::new(KELSON, directory.path(), name));
+    let mut b = b.with_flags(&["--initial-cluster-token=another"]);
     let cluster = initial_cluster([&a, &b, &c]);
     a.start(&cluster, "new");
     b.start(&cluster, "new");
@@ -107,7 +112,7 @@ async fn stalled_bootstrap_logs_missing_peers_and_suspect_flags() {
 /// Retries a membership change while it fails with "unhealthy cluster", which means that the
 /// members have not been connected for long enough.
 async fn when_healthy<T>(mut change: impl AsyncFnMut() -> Result<T, Status>) -> Result<T, Status> {
-    let patience = tokio::time::Instant::now() + common::PATIENCE;
+    let patience = tokio::time::Instant::now() + PATIENCE;
     loop {
         match change().await {
             Err(status)
@@ -141,7 +146,7 @@ async fn named(client: &Client, id: u64) {
 
 /// Adds a voter to a cluster and starts it.
 async fn grow(members: &mut Vec<Member>, root: &Path, name: &str) {
-    let mut new = Member::new(root, name);
+    let mut new = Member::new(KELSON, root, name);
     let client = members[0].client();
     let id = add(&client, &new, false).await.unwrap().id;
     new.start(&initial_cluster(members.iter().chain([&new])), "existing");
@@ -174,8 +179,8 @@ async fn shrink(members: &mut Vec<Member>, place: usize) {
 async fn cluster_grows_to_five_and_shrinks_to_one_under_load() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
-    let mut members = vec![Member::new(root, "a")];
-    processes::start_all(&mut members).await;
+    let mut members = vec![Member::new(KELSON, root, "a")];
+    start_all(&mut members).await;
     let mut written = Vec::new();
     for name in ["b", "c", "d", "e"] {
         let writer = Writer::start(Client::of(&members), &format!("with-{name}/"));
@@ -215,8 +220,9 @@ pub async fn metric(member: &Member, name: &str) -> Option<f64> {
 async fn follower_behind_purged_log_receives_snapshot() {
     let directory = tempfile::tempdir().unwrap();
     let flags = ["--snapshot-count", "10", "--snapshot-catchup-entries", "1"].map(str::to_owned);
-    let mut members: Vec<_> = ["a", "b", "c"].map(|name| Member::new(directory.path(), name).with(&flags)).into();
-    processes::start_all(&mut members).await;
+    let mut members: Vec<_> =
+        ["a", "b", "c"].map(|name| Member::new(KELSON, directory.path(), name).with_flags(&flags)).into();
+    start_all(&mut members).await;
     let away = (leader(&members).await + 1) % members.len();
     let id = members[away].client().status(0).await.unwrap().header.unwrap().member_id;
     members[away].kill();
@@ -264,20 +270,20 @@ async fn follower_behind_purged_log_receives_snapshot() {
 async fn learner_is_promoted_once_caught_up() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
-    let mut members = vec![Member::new(root, "a")];
-    processes::start_all(&mut members).await;
+    let mut members = vec![Member::new(KELSON, root, "a")];
+    start_all(&mut members).await;
     let client = members[0].client();
     for number in 0..100 {
         client.put(&format!("before/{number}"), "v").await;
     }
-    let mut learner = Member::new(root, "b");
+    let mut learner = Member::new(KELSON, root, "b");
     let id = add(&client, &learner, true).await.unwrap().id;
     let promote = async || client.cluster().member_promote(pb::MemberPromoteRequest { id }).await;
     let not_ready =
         refused(Code::FailedPrecondition, "etcdserver: can only promote a learner member which is in sync with leader");
     assert_eq!(refusal(promote().await), not_ready, "it does not even run");
     let too_many = refused(Code::FailedPrecondition, "etcdserver: too many learner members in cluster");
-    assert_eq!(refusal(add(&client, &Member::new(root, "c"), true).await), too_many);
+    assert_eq!(refusal(add(&client, &Member::new(KELSON, root, "c"), true).await), too_many);
 
     learner.start(&initial_cluster([&members[0], &learner]), "existing");
     learner.ready().await;
@@ -285,9 +291,9 @@ async fn learner_is_promoted_once_caught_up() {
     let at_learner = learner.client();
     assert!(at_learner.status(0).await.unwrap().is_learner);
     assert_eq!(refusal(at_learner.get(0, "before/1").await), unsupported);
-    assert_eq!(refusal(at_learner.kv(0).put(common::put("x", "y")).await), unsupported);
+    assert_eq!(refusal(at_learner.kv(0).put(grpc::put("x", "y")).await), unsupported);
     assert_eq!(refusal(at_learner.members().await), unsupported);
-    let serializable = pb::RangeRequest { serializable: true, ..common::range("before/1", "") };
+    let serializable = pb::RangeRequest { serializable: true, ..grpc::range("before/1", "") };
     assert_eq!(at_learner.kv(0).range(serializable).await.unwrap().into_inner().kvs.len(), 1);
 
     until("the promotion", || async {
@@ -482,7 +488,7 @@ impl Files {
                 ]
             };
             let flags = [side("", "client"), side("peer-", "peer")].concat();
-            let mut member = Member::at(root, name, "https", "https").with(&flags);
+            let mut member = Member::new(KELSON, root, name).with_schemes("https", "https").with_flags(&flags);
             member.route = route.clone();
             member
         };
@@ -502,7 +508,7 @@ async fn mutual_tls_is_enforced_and_ca_rotates_under_load() {
     let route = |authority: &Authority| Route::tls(&[&old, &new], Some(&authority.issue("root", &[])));
     let old_route = route(&old);
     let mut members = files.members(directory.path(), &old_route);
-    processes::start_all(&mut members).await;
+    start_all(&mut members).await;
 
     let peer_url = &members[0].peer_url;
     assert_eq!(ask_peer(&old_route, peer_url).await.unwrap().members.len(), 3, "with a certificate");
@@ -553,9 +559,11 @@ async fn mutual_tls_is_enforced_and_ca_rotates_under_load() {
 async fn peer_auto_tls_forms_a_cluster() {
     let directory = tempfile::tempdir().unwrap();
     let auto = ["--peer-auto-tls".to_owned()];
-    let mut members: Vec<_> =
-        ["a", "b", "c"].iter().map(|name| Member::at(directory.path(), name, "http", "https").with(&auto)).collect();
-    processes::start_all(&mut members).await;
+    let mut members: Vec<_> = ["a", "b", "c"]
+        .iter()
+        .map(|name| Member::new(KELSON, directory.path(), name).with_schemes("http", "https").with_flags(&auto))
+        .collect();
+    start_all(&mut members).await;
     assert!(ask_peer(&Route::default(), &members[0].peer_url).await.is_err(), "plaintext");
     let client = Client::of(&members);
     client.put("k", "v").await;
@@ -579,7 +587,7 @@ fn endpoints(members: &[Member]) -> String {
 
 #[tokio::test]
 async fn etcdctl_inspects_and_reconfigures_cluster() {
-    let Some(etcdctl) = processes::tool("etcdctl") else { return skip("there is no etcdctl") };
+    let Some(etcdctl) = tool("etcdctl") else { return skip("there is no etcdctl") };
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
     let mut members = start_three(root).await;
@@ -609,7 +617,7 @@ async fn etcdctl_inspects_and_reconfigures_cluster() {
     assert!(hashes.len() == 3 && hashes.iter().all(|hash| *hash == hashes[0] && hash.is_u64()), "{hashes:?}");
     assert_eq!(ctl(&all, &["alarm", "list"]), "");
 
-    let mut learner = Member::new(root, "d");
+    let mut learner = Member::new(KELSON, root, "d");
     let urls = format!("--peer-urls={}", learner.peer_url);
     // Retry, because a newly started cluster rejects membership changes.
     let mut added = String::new();
@@ -774,7 +782,7 @@ async fn snapshot_restores_into_new_three_member_cluster() {
     }
     let (_, revision) = client.all(1).await.unwrap();
     let file = root.join("backup.db");
-    let (program, endpoints) = match processes::tool("etcdctl") {
+    let (program, endpoints) = match tool("etcdctl") {
         Some(etcdctl) => (etcdctl, &members[1].client_url),
         None => (KELSON.into(), &members[1].client_url),
     };
@@ -783,7 +791,7 @@ async fn snapshot_restores_into_new_three_member_cluster() {
 
     let new_root = root.join("new");
     std::fs::create_dir(&new_root).unwrap();
-    let mut members: Vec<_> = ["x", "y", "z"].iter().map(|name| Member::new(&new_root, name)).collect();
+    let mut members: Vec<_> = ["x", "y", "z"].iter().map(|name| Member::new(KELSON, &new_root, name)).collect();
     let cluster = initial_cluster(&members);
     for member in &members {
         restore(&file, member, &cluster);
@@ -828,10 +836,10 @@ async fn partitioned_leader_serves_no_stale_reads_and_loses_no_writes() {
     };
     let directory = tempfile::tempdir().unwrap();
     let member = |(place, name): (usize, &&str)| {
-        Member::within(directory.path(), name, network.name(place), &Network::address(place))
+        Member::new(KELSON, directory.path(), name).with_namespace(network.name(place), &Network::address(place))
     };
     let mut members: Vec<_> = ["a", "b", "c"].iter().enumerate().map(member).collect();
-    processes::start_all(&mut members).await;
+    start_all(&mut members).await;
     let everybody = Client::of(&members);
     everybody.put("k", "before").await;
     let writer = Writer::start(Client::of(&members), "w/");
@@ -843,11 +851,11 @@ async fn partitioned_leader_serves_no_stale_reads_and_loses_no_writes() {
     let rest: Vec<_> = members.iter().enumerate().filter(|(other, _)| *other != place).map(|(_, m)| m).collect();
     Client::new(&rest).put("k", "after").await;
     let mut kv = at_old.kv(0);
-    let (read, put) = tokio::join!(at_old.get(0, "k"), kv.put(common::put("lost", "v")));
+    let (read, put) = tokio::join!(at_old.get(0, "k"), kv.put(grpc::put("lost", "v")));
     for status in [read.unwrap_err(), put.unwrap_err()] {
         assert_eq!(status.code(), Code::Unavailable, "{status}");
     }
-    let serializable = pb::RangeRequest { serializable: true, ..common::range("k", "") };
+    let serializable = pb::RangeRequest { serializable: true, ..grpc::range("k", "") };
     let old = at_old.kv(0).range(serializable).await.unwrap().into_inner();
     assert_eq!(old.kvs[0].value(), b"before");
     writer.writes(50).await;

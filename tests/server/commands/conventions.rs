@@ -10,9 +10,10 @@ use std::process::Command;
 use kelson::Config;
 use kelson::config::Parsed;
 use serde_json::Value;
+use test_support::member::{Member, initial_cluster};
+use test_support::wait::until;
 
-use crate::common::until;
-use crate::processes::{KELSON, Member, initial_cluster};
+use crate::helpers::KELSON;
 
 /// Runs a command line, split at spaces. Returns the exit code, stdout and stderr.
 fn run(line: &str) -> (i32, String, String) {
@@ -35,7 +36,7 @@ fn json(line: &str, expected_code: i32) -> Value {
 
 /// Starts a single-member cluster and writes one key, at revision 2.
 async fn start(root: &Path, name: &str, key: &str, flags: &[String]) -> Member {
-    let mut member = Member::new(root, name).with(flags);
+    let mut member = Member::new(KELSON, root, name).with_flags(flags);
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     stdout(&format!("ctl --endpoints {} put {key} value", member.client_url));

@@ -6,7 +6,7 @@
 //! record it again:
 //!
 //! ```text
-//! KELSON_RECORD=1 cargo test --test server tools::
+//! KELSON_RECORD=1 cargo test --test server etcd_tools::
 //! ```
 
 use std::ffi::OsString;
@@ -19,10 +19,13 @@ use std::time::Duration;
 use std::{env, fs, thread};
 
 use tempfile::TempDir;
+use test_support::etcd::tool;
+use test_support::member::{Member, initial_cluster};
+use test_support::wait::until;
 
-use crate::common::until;
-use crate::process::{first_line, start};
-use crate::processes::{KELSON, Member, initial_cluster, tool};
+use crate::helpers::KELSON;
+use crate::helpers::clients::Connect;
+use crate::operations::process_lifecycle::{first_line, start};
 
 const RECORDED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/etcd-3.7.3-tools.txt");
 const TOOLS: [&str; 2] = ["etcdctl", "etcdutl"];
@@ -80,7 +83,7 @@ fn bash_completes_commands_and_flags() {
 #[tokio::test]
 async fn watch_resumes_after_member_restart() {
     let directory = tempfile::tempdir().unwrap();
-    let mut member = Member::new(directory.path(), "m");
+    let mut member = Member::new(KELSON, directory.path(), "m");
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     let endpoint = member.client_url.clone();
@@ -162,7 +165,7 @@ fn watch_flag_redraws_tables() {
 #[tokio::test]
 async fn long_running_commands_ignore_command_timeout() {
     let directory = tempfile::tempdir().unwrap();
-    let mut members = ["from", "to"].map(|name| Member::new(directory.path(), name));
+    let mut members = ["from", "to"].map(|name| Member::new(KELSON, directory.path(), name));
     let [source, destination] = [&members[0], &members[1]].map(|member| member.client_url.clone());
     let ctl = |args: &[&str]| {
         let mut command = Command::new(KELSON);
@@ -214,7 +217,7 @@ async fn long_running_commands_ignore_command_timeout() {
 #[tokio::test]
 async fn write_skips_endpoint_that_only_accepts_connections() {
     let directory = tempfile::tempdir().unwrap();
-    let mut member = Member::new(directory.path(), "m");
+    let mut member = Member::new(KELSON, directory.path(), "m");
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     let balancer = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -249,7 +252,7 @@ fn ask(recorded: &str, tools: &Path) -> String {
     let (_member, mut stdout) = start(Command::new(KELSON).arg("dev"));
     let endpoint = first_line(&mut stdout)["endpoint"].as_str().unwrap().replace("http://", "");
     let directory = tempfile::tempdir().unwrap();
-    fs::write(directory.path().join("etcd.db"), include_bytes!("../fixtures/etcd-3.7.3.snapshot")).unwrap();
+    fs::write(directory.path().join("etcd.db"), include_bytes!("../../fixtures/etcd-3.7.3.snapshot")).unwrap();
     let mut said = String::new();
     for line in recorded.lines().filter(|line| line.is_empty() || line.starts_with(['#', '$'])) {
         writeln!(said, "{line}").unwrap();

@@ -10,13 +10,17 @@ use kelson::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kelson::proto::etcdserverpb::{AlarmRequest, AlarmType};
 use rustix::process::Signal;
 use serde_json::Value;
+use test_support::authority::Authority;
+use test_support::etcd::tool;
+use test_support::member::{Member, initial_cluster, start_all};
+use test_support::wait::until;
 
-use crate::authority::Authority;
-use crate::common;
-use crate::common::put;
-use crate::process::{first_line, start};
-use crate::processes::{KELSON, Member, initial_cluster, leader, start_all, start_three, tool};
-use crate::ui::page;
+use crate::helpers::KELSON;
+use crate::helpers::grpc::put;
+use crate::helpers::processes::{leader, start_three};
+use crate::helpers::test_server::TestServer;
+use crate::operations::process_lifecycle::{first_line, start};
+use crate::operations::status_page::page;
 
 /// Runs a kelson command and returns its combined output and exit code.
 fn ask(command: &str, endpoints: &str, args: &[&str]) -> (String, Option<i32>) {
@@ -53,7 +57,7 @@ fn explain_prints_json_with_the_same_exit_codes() {
     assert_eq!(cluster["members"][0]["role"], "leader");
     assert_eq!(cluster["members"][0]["id"], cluster["leader"].as_str().unwrap());
 
-    let (report, code) = explain_json(&Member::new(directory.path(), "never-started").client_url, &[]);
+    let (report, code) = explain_json(&Member::new(KELSON, directory.path(), "never-started").client_url, &[]);
     assert!(report["healthy"] == false && code == Some(2), "{report}");
     let finding = &report["clusters"][0]["findings"][0];
     assert!(finding["severity"] == "problem" && finding["advice"].is_string(), "{report}");
@@ -63,38 +67,39 @@ fn explain_prints_json_with_the_same_exit_codes() {
 async fn views_show_priorities_and_failure_tolerance() {
     let directory = tempfile::tempdir().unwrap();
     let flags = ["--leader-priority=7".to_owned()];
-    let mut members = Vec::from(["a", "b", "c"].map(|name| Member::new(directory.path(), name).with(&flags)));
+    let mut members =
+        Vec::from(["a", "b", "c"].map(|name| Member::new(KELSON, directory.path(), name).with_flags(&flags)));
     start_all(&mut members).await;
     let endpoint = &members[0].client_url;
     let is_shown = async || {
         let (text, _) = ask("top", endpoint, &["--interval=100ms"]);
         text.contains("tolerates 1 more failure; spares: none; leader priorities: a=7, b=7, c=7")
     };
-    common::until("the summary", is_shown).await;
+    until("the summary", is_shown).await;
     let is_reported = async || explain_json(endpoint, &[]).0["clusters"][0]["autopilot"]["failure_tolerance"] == 1;
-    common::until("the report", is_reported).await;
+    until("the report", is_reported).await;
 }
 
 #[tokio::test]
 async fn top_and_the_status_page_report_reserves_and_an_outage() {
     let directory = tempfile::tempdir().unwrap();
-    let member = |name| Member::new(directory.path(), name).with(&["--enable-ui".to_owned()]);
-    let mut members = [member("a"), member("b").with(&["--unsafe-no-fsync".to_owned()]), member("c")];
+    let member = |name| Member::new(KELSON, directory.path(), name).with_flags(&["--enable-ui"]);
+    let mut members = [member("a"), member("b").with_flags(&["--unsafe-no-fsync"]), member("c")];
     start_all(&mut members).await;
     let endpoint = members[0].client_url.clone();
     let top = || ask("top", &endpoint, &["--interval=100ms"]).0;
     let shows = async |path: &str, text: &str| {
-        common::until(text, async || page(&endpoint, path).await.1.contains(text)).await;
+        until(text, async || page(&endpoint, path).await.1.contains(text)).await;
     };
     shows("/metrics", "\nkelson_disk_free_bytes ").await;
     shows("/debug/findings", "b runs with --unsafe-no-fsync").await;
     shows("/debug/events", r#""down_since_unix_seconds": {}"#).await;
-    common::until("the reserves", async || top().contains("B\ntolerates 1 more failure\nlast base backup: none")).await;
+    until("the reserves", async || top().contains("B\ntolerates 1 more failure\nlast base backup: none")).await;
 
     members[2].kill();
     shows("/debug/events", "Member c became unreachable").await;
     shows("/debug/findings", "c is not responding").await;
-    common::until("no tolerance", async || top().contains("tolerates 0 more failures")).await;
+    until("no tolerance", async || top().contains("tolerates 0 more failures")).await;
 }
 
 /// Returns the sum of the members' `kelson_leader_timeouts_total`.
@@ -113,7 +118,8 @@ async fn planned_leader_changes_are_not_reported() {
     let directory = tempfile::tempdir().unwrap();
     // A long timeout keeps a busy test machine from causing a real election.
     let flags = ["--election-timeout=5000".to_owned()];
-    let mut members = Vec::from(["a", "b", "c"].map(|name| Member::new(directory.path(), name).with(&flags)));
+    let mut members =
+        Vec::from(["a", "b", "c"].map(|name| Member::new(KELSON, directory.path(), name).with_flags(&flags)));
     start_all(&mut members).await;
     let id_of = |role: &str, endpoint: &str| {
         let (report, _) = explain_json(endpoint, &[]);
@@ -129,7 +135,7 @@ async fn planned_leader_changes_are_not_reported() {
     for _ in 0..4 {
         let endpoint = &members[leader(&members).await].client_url;
         let target = id_of("follower", endpoint);
-        common::until("the transfer", async || ask("ctl", endpoint, &["move-leader", &target]).1 == Some(0)).await;
+        until("the transfer", async || ask("ctl", endpoint, &["move-leader", &target]).1 == Some(0)).await;
     }
     let (text, _) = ask("explain", &members[0].client_url, &["--time=10ms"]);
     assert!(!text.contains("the leader changed") && !text.contains("the leader timed out"), "{text}");
@@ -142,7 +148,7 @@ async fn planned_leader_changes_are_not_reported() {
         let (text, code) = ask("ctl", &members[0].client_url, &["member", "remove", &id]);
         code == Some(0) || text.contains("member not found")
     };
-    common::until("the removal", remove).await;
+    until("the removal", remove).await;
     removed.ended().await;
     leader(&members).await;
     assert_eq!(leader_timeouts(&members).await, 0, "after the leader's removal");
@@ -154,14 +160,14 @@ async fn leader_crash_and_quorum_loss_count_as_timeouts() {
     let mut members = start_three(directory.path()).await;
     let index = leader(&members).await;
     members.remove(index).kill();
-    common::until("a follower to count the crash", async || leader_timeouts(&members).await > 0).await;
+    until("a follower to count the crash", async || leader_timeouts(&members).await > 0).await;
 
     let index = leader(&members).await;
     let mut follower = members.remove(1 - index);
     members[0].ready().await;
     let before = leader_timeouts(&members).await;
     follower.kill();
-    common::until("the leader to count the quorum loss", async || leader_timeouts(&members).await > before).await;
+    until("the leader to count the quorum loss", async || leader_timeouts(&members).await > before).await;
 }
 
 #[test]
@@ -211,7 +217,7 @@ async fn survivor_that_cannot_check_a_login_is_not_reported_as_absent() {
                 ["absent", "authentication required", "--force-new-cluster"].map(|word| text.contains(word));
             text.contains("the member has no leader") && is_misleading == [false; 3] && code == Some(1)
         };
-        common::until("the diagnosis", is_diagnosed).await;
+        until("the diagnosis", is_diagnosed).await;
     }
 }
 
@@ -220,7 +226,7 @@ async fn old_members_that_return_after_a_forced_recovery_are_reported() {
     let directory = tempfile::tempdir().unwrap();
     let mut members = start_three(directory.path()).await;
     members.iter_mut().for_each(Member::kill);
-    let mut survivor = members.remove(0).with(&["--force-new-cluster".to_owned()]);
+    let mut survivor = members.remove(0).with_flags(&["--force-new-cluster"]);
     survivor.restart();
     survivor.ready().await;
 
@@ -240,7 +246,7 @@ async fn old_members_that_return_after_a_forced_recovery_are_reported() {
             let (text, code) = ask("explain", &endpoints, &["--time=10ms"]);
             text.contains(" is split: ") && code == Some(1)
         };
-        common::until("the diagnosis", is_diagnosed).await;
+        until("the diagnosis", is_diagnosed).await;
     }
 }
 
@@ -251,12 +257,12 @@ async fn a_missing_client_certificate_is_not_reported_as_an_outage() {
     let ca = directory.path().join("ca.pem");
     std::fs::write(&ca, authority.pem()).unwrap();
     let files = [("cert", &cert), ("key", &key), ("trusted-ca", &ca)];
-    let mut member =
-        Member::new(directory.path(), "m").with(&files.map(|(flag, path)| format!("--{flag}-file={}", path.display())));
+    let mut member = Member::new(KELSON, directory.path(), "m")
+        .with_flags(&files.map(|(flag, path)| format!("--{flag}-file={}", path.display())));
     member.client_url = member.client_url.replace("http:", "https:");
     member.start(&initial_cluster([&member]), "new");
     let explain = || ask("explain", &member.client_url, &["--insecure-skip-tls-verify", "--command-timeout=300ms"]).0;
-    common::until("the diagnosis", async || explain().starts_with("authentication required. Pass a client")).await;
+    until("the diagnosis", async || explain().starts_with("authentication required. Pass a client")).await;
 }
 
 /// A refused connection must be reported immediately, not after the five-second request timeout.
@@ -291,7 +297,7 @@ async fn log_shared_by_in_process_members_is_shown_once() {
 async fn explain_reports_problems_with_remedies() {
     let directory = tempfile::tempdir().unwrap();
     let quota = ["--quota-backend-bytes=100000".to_owned(), "--discovery-password=hunter2".to_owned()];
-    let mut members = ["a", "b", "c"].map(|name| Member::new(directory.path(), name).with(&quota));
+    let mut members = ["a", "b", "c"].map(|name| Member::new(KELSON, directory.path(), name).with_flags(&quota));
     let cluster = initial_cluster(&members);
     members.iter_mut().for_each(|member| member.start(&cluster, "new"));
     for member in &mut members {
@@ -303,7 +309,7 @@ async fn explain_reports_problems_with_remedies() {
         let refused = kv.clone().put(put("k", &"v".repeat(24_000))).await;
         refused.is_err_and(|status| status.message().contains("space exceeded"))
     };
-    common::until("the quota to be used up", is_full).await;
+    until("the quota to be used up", is_full).await;
     let bundle = directory.path().join("report.json");
     std::fs::write(&bundle, "an earlier one, for everybody").unwrap();
     let (text, code) = ask("explain", &members[0].client_url, &["--time=10ms", "--bundle", bundle.to_str().unwrap()]);
@@ -352,7 +358,7 @@ async fn top_shows_members_and_busy_prefixes_of_several_clusters() {
 #[tokio::test]
 async fn explain_and_top_work_against_etcd() {
     let Some(etcd) = tool("etcd") else { return println!("left out: put etcd into ~/.cache/kelson-peers") };
-    let member = common::Member::start_etcd(&etcd).await;
+    let member = TestServer::start_etcd(&etcd).await;
     let (text, _) = ask("explain", &member.endpoint, &["--time", "10ms"]);
     assert!(text.contains(" leader ") && text.contains(" 3.7.3 ") && !text.contains("no metrics"), "{text}");
     let (text, code) = ask("top", &member.endpoint, &["--interval", "100ms"]);
@@ -366,19 +372,19 @@ async fn uneven_protections_are_problems_and_a_quorum_loss_is_one() {
     std::fs::write(root.join("keys"), "A".repeat(43) + "=").unwrap();
     let flags = [("encryption-key-file", "keys"), ("backup-dir", "backups")]
         .map(|(flag, name)| format!("--{flag}={}", root.join(name).display()));
-    let member = |name| Member::new(root, name).with(&["--self-heal".to_owned()]);
-    let mut members = [member("a").with(&flags), member("b"), member("c")];
+    let member = |name| Member::new(KELSON, root, name).with_flags(&["--self-heal"]);
+    let mut members = [member("a").with_flags(&flags), member("b"), member("c")];
     start_all(&mut members).await;
     let endpoint = members[0].client_url.clone();
     let explain = || ask("explain", &endpoint, &["--time=10ms"]).0;
     for part in ["is on for some members, but not for b, c", "are configured on some members, but not on b, c"] {
-        common::until(part, async || explain().contains(part)).await;
+        until(part, async || explain().contains(part)).await;
     }
     let top: Value = ask("top", &endpoint, &["-w", "json", "--interval=100ms"]).0.parse().unwrap();
     assert_eq!([0, 1, 2].map(|index| top["clusters"][0]["members"][index]["name"].as_str().unwrap()), ["a", "b", "c"]);
 
     members[1..].iter_mut().for_each(Member::kill);
-    common::until("the outage", async || explain().contains("writes are unavailable")).await;
+    until("the outage", async || explain().contains("writes are unavailable")).await;
     let report = explain_json(&endpoint, &[]).0;
     let findings = report["clusters"][0]["findings"].as_array().unwrap().iter();
     let problems = findings.filter(|finding| finding["severity"] == "problem").map(Value::to_string);

@@ -7,28 +7,33 @@ use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;
 use pb::watch_client::WatchClient;
 use rustix::process::Signal;
+use test_support::command::Running;
+use test_support::member::{Member, start_all};
+use test_support::port::free_url;
+use test_support::route::Route;
+use test_support::wait::{PATIENCE, until};
 use tokio::net::TcpStream;
 
-use crate::clients::Route;
-use crate::common::port::free_url;
-use crate::common::{Duplex, Member, PATIENCE, put, refusal, until};
-use crate::http_access::mutual_tls;
-use crate::process::{self, Running};
-use crate::processes::{self, KELSON};
+use crate::helpers::KELSON;
+use crate::helpers::clients::Connect;
+use crate::helpers::grpc::{Duplex, put, refusal};
+use crate::helpers::test_server::TestServer;
+use crate::operations::process_lifecycle;
+use crate::security::http_access::mutual_tls;
 
 /// Starts a proxy and returns its URL.
 async fn start(endpoints: &str, flags: &[&str]) -> (Running, String) {
     let url = free_url();
     let address = url.trim_start_matches("http://");
     let args = ["grpc-proxy", "start", "--listen-addr", address, "--endpoints", endpoints];
-    let (process, _) = process::start(Command::new(KELSON).args(args).args(flags));
+    let (process, _) = process_lifecycle::start(Command::new(KELSON).args(args).args(flags));
     until("the proxy listens", async || TcpStream::connect(address).await.is_ok()).await;
     (process, url)
 }
 
 #[tokio::test]
 async fn the_member_list_names_the_proxy_unless_the_advertised_url_is_empty() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     for (flag, expected) in [
         ("--namespace=team/", None),
         ("--advertise-client-url=proxy.test:1", Some("proxy.test:1")),
@@ -46,10 +51,10 @@ async fn the_member_list_names_the_proxy_unless_the_advertised_url_is_empty() {
 #[tokio::test]
 async fn the_proxy_leaves_a_frozen_member_and_ends_its_streams() {
     let directory = tempfile::tempdir().unwrap();
-    let mut frozen = processes::Member::new(directory.path(), "frozen");
-    processes::start_all(std::slice::from_mut(&mut frozen)).await;
+    let mut frozen = Member::new(KELSON, directory.path(), "frozen");
+    start_all(std::slice::from_mut(&mut frozen)).await;
     // The second endpoint stays down. The third starts late, so the watch cannot begin there.
-    let mut spare = processes::Member::new(directory.path(), "spare");
+    let mut spare = Member::new(KELSON, directory.path(), "spare");
     let (_proxy, url) = start(&format!("{},{},{}", frozen.client_url, free_url(), spare.client_url), &[]).await;
     let channel = Route::default().channel(&url);
     let mut watches = WatchClient::new(channel.clone());
@@ -58,7 +63,7 @@ async fn the_proxy_leaves_a_frozen_member_and_ends_its_streams() {
     stream.send(pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) }).await;
     assert!(stream.next().await.unwrap().unwrap().created);
     frozen.signal(Signal::STOP);
-    processes::start_all(std::slice::from_mut(&mut spare)).await;
+    start_all(std::slice::from_mut(&mut spare)).await;
     assert_eq!(refusal(stream.next().await.unwrap()).0, tonic::Code::Unavailable);
     tokio::time::timeout(PATIENCE, KvClient::new(channel).put(put("k", "v"))).await.unwrap().unwrap();
     assert_eq!(spare.client().get(0, "k").await.unwrap().as_deref(), Some("v"));
@@ -67,7 +72,7 @@ async fn the_proxy_leaves_a_frozen_member_and_ends_its_streams() {
 #[tokio::test]
 async fn the_proxy_leaves_a_member_without_a_leader() {
     let mut cluster = kelson::testing::Cluster::builder().members(2).start().await.unwrap();
-    let spare = Member::start().await;
+    let spare = TestServer::start().await;
     spare.put("k", "v").await;
     let (_proxy, url) = start(&format!("{},{}", cluster.endpoints()[0], spare.endpoint), &[]).await;
     cluster.kill(1).await;
@@ -79,7 +84,7 @@ async fn the_proxy_leaves_a_member_without_a_leader() {
 
 #[tokio::test]
 async fn neither_a_namespace_nor_the_metrics_listener_exposes_keys() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     member.put("/customers/acme/plan", "").await;
     let has_key_names = async |route: &Route, url: &str| {
         let (_, page) = route.http(&format!("{url}/metrics"), &[], "").await;
@@ -106,8 +111,8 @@ async fn neither_a_namespace_nor_the_metrics_listener_exposes_keys() {
 #[tokio::test]
 async fn top_shows_the_members_behind_the_proxy() {
     let directory = tempfile::tempdir().unwrap();
-    let mut member = processes::Member::new(directory.path(), "real-member");
-    processes::start_all(std::slice::from_mut(&mut member)).await;
+    let mut member = Member::new(KELSON, directory.path(), "real-member");
+    start_all(std::slice::from_mut(&mut member)).await;
     let (_proxy, url) = start(&member.client_url, &[]).await;
     let top = || Command::new(KELSON).args(["top", "--endpoints", &url]).output().unwrap().stdout;
     until("top names the member", async || String::from_utf8_lossy(&top()).contains("real-member")).await;

@@ -7,9 +7,12 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use crate::process::start;
-use crate::processes::{KELSON, Member, initial_cluster};
-use crate::tools::{ours, search_path};
+use test_support::member::{Member, initial_cluster};
+
+use crate::commands::etcd_tools::{ours, search_path};
+use crate::helpers::KELSON;
+use crate::helpers::clients::Connect;
+use crate::operations::process_lifecycle::start;
 
 const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests");
 
@@ -69,7 +72,7 @@ fn snapshot_status_has_the_recorded_columns() {
 async fn backups_of_an_etcd_3_5_script_can_be_restored() {
     let tools = ours();
     let root = tools.path();
-    let mut member = Member::new(root, "m");
+    let mut member = Member::new(KELSON, root, "m");
     let cluster = initial_cluster([&member]);
     let data = member.data.display().to_string();
     member.start(&cluster, "new");
@@ -91,7 +94,7 @@ async fn backups_of_an_etcd_3_5_script_can_be_restored() {
     fail(root, &restore, "not empty");
     // etcd ignores the last two flags once it has data.
     let flags = ["--force-new-cluster", "--proxy=on", "--discovery=http://127.0.0.1:1"].map(String::from);
-    let mut member = member.with(&flags);
+    let mut member = member.with_flags(&flags);
     for step in [restore, format!("mv copy {data}")] {
         fs::remove_dir_all(&data).unwrap();
         succeed(root, &step);

@@ -4,7 +4,7 @@
 use std::ffi::OsString;
 use std::fs;
 use std::path::Path;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use kelson::Config;
@@ -12,11 +12,15 @@ use kelson::config::endpoint::Target;
 use kelson::config::go_parse::go_duration;
 use kelson::config::{AutoCompaction, LogLevel, LogOutput, Parsed, Url};
 use serde_json::{Value, json};
+use test_support::command::Running;
+use test_support::member::Member;
+use test_support::port::free_port;
+use test_support::wait::until;
 
-use crate::common::{Member, text, until};
-use crate::gateway::ask;
-use crate::port::{free_port, free_url};
-use crate::processes::KELSON;
+use crate::api::gateway::ask;
+use crate::helpers::KELSON;
+use crate::helpers::grpc::text;
+use crate::helpers::test_server::TestServer;
 
 /// Settings that etcd rejects and kelson accepts.
 const LENIENT_SETTINGS: &[&str] = &[
@@ -194,16 +198,6 @@ fn forms_that_only_kelson_reads_keep_their_meaning() {
     assert_eq!((config.name.as_str(), config.tls_min_version.name()), ("no", "TLS1.3"));
 }
 
-/// Kills the process when dropped.
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        self.0.kill().unwrap();
-        self.0.wait().unwrap();
-    }
-}
-
 fn kelson(directory: &Path, args: &[&str]) -> Command {
     let mut command = Command::new(KELSON);
     command.env_clear().current_dir(directory).args(args);
@@ -219,12 +213,13 @@ async fn log_rotation_keys_match_in_any_case() {
     let directory = tempfile::tempdir().unwrap();
     let logs = directory.path().join("logs");
     let start = || {
-        let mut command = kelson(directory.path(), &["--enable-log-rotation", "--log-outputs=logs/k"]);
-        command.arg(r#"--log-rotation-config-json={"maxsize":9,"MaxSize":1,"LocalTime":true}"#);
-        for flag in ["--listen-client-urls", "--advertise-client-urls", "--listen-peer-urls"] {
-            command.args([flag, &free_url()]);
-        }
-        Running(command.spawn().unwrap())
+        let mut member = Member::new(KELSON, directory.path(), "a").with_current_dir(directory.path()).with_flags(&[
+            "--enable-log-rotation",
+            "--log-outputs=logs/k",
+            r#"--log-rotation-config-json={"maxsize":9,"MaxSize":1,"LocalTime":true}"#,
+        ]);
+        member.start_alone();
+        member
     };
     let first = start();
     until("the log directory is created", || async { logs.join("k").exists() }).await;
@@ -241,7 +236,7 @@ async fn commands_accept_the_endpoints_that_etcdctl_accepts() {
     let directory = tempfile::tempdir().unwrap();
     let (path, port) = (directory.path().to_str().unwrap(), free_port().to_string());
     let listen_client_urls = Url::parse_list(&format!("http://127.0.0.1:{port},unix:{path}/s")).unwrap();
-    let member = Member::start_with(Config { listen_client_urls, ..Config::for_test() }).await;
+    let member = TestServer::start_with(Config { listen_client_urls, ..Config::for_test() }).await;
     member.put("a", "1").await;
     let command = |args: &[&str]| kelson(directory.path(), args);
     let get = |endpoint: &str| run(command(&["ctl", "--command-timeout=60s", "--endpoints", endpoint, "get", "a"]));
@@ -285,7 +280,7 @@ fn remove_volatile(value: &mut Value) {
 
 #[tokio::test]
 async fn json_requests_are_read_as_etcd_reads_them() {
-    let member = Member::start_with(Config::for_test()).await;
+    let member = TestServer::start_with(Config::for_test()).await;
     let mut differences = Vec::new();
     for case in recorded("json") {
         let request = string(&case["body"]);
@@ -316,7 +311,7 @@ async fn a_rejected_value_is_quoted_to_the_client_but_not_to_the_audit_log() {
     let directory = tempfile::tempdir().unwrap();
     let (path, mut config) = (directory.path().join("audit"), Config::for_test());
     config.audit_log.path = Some(path.clone());
-    let member = Member::start_with(config).await;
+    let member = TestServer::start_with(config).await;
     for request in [r#"{"value":"hunter2!"}"#, r#"{"value":hunter2}"#] {
         let (_, body) = ask(&member, "POST /v3/kv/put", &[], request).await;
         assert!(body.contains("hunter2") && body.contains("; expected a "), "{body}");

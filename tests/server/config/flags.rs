@@ -10,6 +10,8 @@ use std::time::Duration;
 use kelson::Config;
 use kelson::config::{AutoCompaction, CompactionPauses, Error, LogFormat, LogLevel, LogOutput, Parsed, flags};
 
+use crate::helpers::KELSON;
+
 fn parse_with(args: &[&str], env: &[(&str, &str)]) -> Result<Parsed, Error> {
     let env = env.iter().map(|(name, value)| (OsString::from(name), OsString::from(value)));
     Config::from_args(args.iter().map(OsString::from), env)
@@ -52,7 +54,7 @@ fn all_etcd_flags_exist_with_same_defaults() {
         ("downgrade-check-time", "5s"),
         ("snapshot-catchup-entries", "5000"),
     ];
-    for line in include_str!("../flags/etcd-3.7.3.txt").lines() {
+    for line in include_str!("../../flags/etcd-3.7.3.txt").lines() {
         let (name, default) = line.split_once(' ').unwrap_or((line, ""));
         let expected = silent.iter().find(|(silent, _)| *silent == name).map_or(default, |(_, default)| default);
         assert_eq!(shown.get(name), Some(&expected), "--{name}");
@@ -387,7 +389,7 @@ fn config_file_replaces_flags_and_environment() {
 }
 
 fn kelson(args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_kelson")).args(args).env_clear().output().unwrap()
+    Command::new(KELSON).args(args).env_clear().output().unwrap()
 }
 
 #[test]
@@ -456,13 +458,8 @@ fn exit_codes_match_etcd() {
 fn check_config_validates_without_starting() {
     let directory = tempfile::tempdir().unwrap();
     let check = |args: &[&str]| {
-        let output = Command::new(env!("CARGO_BIN_EXE_kelson"))
-            .env_clear()
-            .current_dir(&directory)
-            .arg("check-config")
-            .args(args)
-            .output()
-            .unwrap();
+        let output =
+            Command::new(KELSON).env_clear().current_dir(&directory).arg("check-config").args(args).output().unwrap();
         let text = |bytes| String::from_utf8(bytes).unwrap();
         (output.status.code(), text(output.stdout), text(output.stderr))
     };

@@ -9,8 +9,8 @@ use kelson::proto::etcdserverpb as pb;
 use kelson::{Config, Server};
 use pb::auth_client::AuthClient;
 use serde_json::Value;
-
-use crate::common::{port, until};
+use test_support::port;
+use test_support::wait::until;
 
 const VARYING_FIELDS: [&str; 3] = ["time", "client", "duration_seconds"];
 

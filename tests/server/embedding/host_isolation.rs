@@ -11,11 +11,14 @@ use kelson::internal::base::os;
 use kelson::internal::persist::manifest;
 use kelson::proto::etcdserverpb as pb;
 use kelson::{Config, Server};
+use test_support::member::Member;
+use test_support::wait::{PATIENCE, until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::common::{PATIENCE, members, put, until};
-use crate::data_files::{DATA_FILES, INDEX, data_files, manifest_index};
-use crate::stores::{self, KELSON};
+use crate::helpers::clients::Connect;
+use crate::helpers::grpc::put;
+use crate::helpers::{KELSON, embedded_cluster};
+use crate::storage::data_files::{DATA_FILES, INDEX, data_files, manifest_index};
 
 const KEYS: u8 = 32;
 const CORRUPTIONS: [fn(&fs::File); 2] = [overwrite, truncate];
@@ -163,7 +166,7 @@ async fn corrupt_data_file_stops_only_its_member_and_is_rebuilt() {
             client.put(format!("k{key:02}"), value(key)).await.unwrap();
         }
         server.node().storage().flusher.commit().await.unwrap();
-        let mut kv = pb::kv_client::KvClient::new(members::channel(&server).await);
+        let mut kv = pb::kv_client::KvClient::new(embedded_cluster::channel(&server).await);
         corrupt(&data_files(&dir)[0], overwrite);
         let request = async {
             if is_write {
@@ -230,13 +233,13 @@ async fn directory_moves_between_the_library_and_the_binary() {
     for config in [small_cache(dir.path()), default_cache(dir.path())] {
         assert!(!index.exists());
         let (data, flags) = (dir.path().to_str().unwrap(), ["--hot-bytes=64KiB"]);
-        let binary = stores::Member::start_with(KELSON, data, None, None, &flags).await;
-        let client = binary.client().await;
+        let mut binary = Member::on_data_dir(KELSON, data).with_flags(&flags).started().await;
+        let client = binary.connect().await;
         let revision = client.put("binary", b"v", 0).await;
         let compaction = pb::CompactionRequest { revision, physical: true };
         client.kv().compact(compaction).await.unwrap();
         drop(client);
-        binary.stop();
+        binary.stop().await;
         assert!(index.exists());
         let server = Server::start(config).await.unwrap();
         assert_eq!(server.node().store().revision(), revision);
@@ -253,7 +256,7 @@ fn no_program_is_run() {
     fs::write(&program, "#!/bin/sh\n: > \"$PATH/ran\"\n").unwrap();
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
     let mut test = Command::new(std::env::current_exe().unwrap());
-    test.args(["--exact", "host::directory_moves_between_the_library_and_the_binary"]);
+    test.args(["--exact", "embedding::host_isolation::directory_moves_between_the_library_and_the_binary"]);
     let output = test.env("PATH", dir.path()).output().unwrap();
     assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
     assert!(!dir.path().join("ran").exists());
@@ -268,7 +271,7 @@ async fn relative_paths_survive_a_change_of_the_working_directory() {
     if std::env::var_os(IS_CHILD).is_none() {
         let dir = tempfile::tempdir().unwrap();
         let mut test = Command::new(std::env::current_exe().unwrap());
-        test.args(["--exact", "host::relative_paths_survive_a_change_of_the_working_directory"]);
+        test.args(["--exact", "embedding::host_isolation::relative_paths_survive_a_change_of_the_working_directory"]);
         let output = test.env(IS_CHILD, "1").current_dir(dir.path()).output().unwrap();
         assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
         return;

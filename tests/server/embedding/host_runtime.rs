@@ -6,10 +6,11 @@ use std::fs;
 use futures_util::FutureExt;
 use kelson::config::{AutoCompaction, Url};
 use kelson::{Config, Server};
+use test_support::port;
+use test_support::wait::until;
 use tracing::instrument::WithSubscriber;
 
-use crate::common::{port, until};
-use crate::data_files::data_files;
+use crate::storage::data_files::data_files;
 
 /// Returns the configuration of member `own` of a cluster of two.
 fn one_of_two(dir: &std::path::Path, ports: [u16; 2], own: usize) -> Config {

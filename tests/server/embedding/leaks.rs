@@ -11,9 +11,8 @@ use std::time::Duration;
 use kelson::config::Url;
 use kelson::internal::base::os;
 use kelson::{Config, Server};
+use test_support::wait::{PATIENCE, until};
 use tokio::time::Instant;
-
-use crate::common::{PATIENCE, until};
 
 /// Set in the process that runs only this test.
 const CHILD: &str = "KELSON_LEAK_CHILD";
@@ -128,7 +127,7 @@ fn stopped_members_release_their_resources() {
         return runtime.build().unwrap().block_on(check(members));
     }
     let mut child = Command::new(std::env::current_exe().unwrap());
-    child.args(["leaks::stopped_members_release_their_resources", "--exact"]).env(CHILD, "1");
+    child.args(["embedding::leaks::stopped_members_release_their_resources", "--exact"]).env(CHILD, "1");
     // glibc otherwise adds up to eight arenas per core, depending on timing.
     let output = child.env("MALLOC_ARENA_MAX", "1").output().unwrap();
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();

@@ -10,8 +10,9 @@ use kelson::config::{ClusterState, Parsed};
 use kelson::proto::etcdserverpb as pb;
 use kelson::{Config, Server};
 
-use crate::common::*;
-use crate::data_files::DATA_FILES;
+use crate::helpers::grpc::{delete, put, range, refusal};
+use crate::helpers::test_server::TestServer;
+use crate::storage::data_files::DATA_FILES;
 
 fn on_disk(data_dir: &Path) -> Config {
     Config { data_dir: Some(data_dir.to_owned()), ..Config::for_test() }
@@ -19,7 +20,8 @@ fn on_disk(data_dir: &Path) -> Config {
 
 #[tokio::test]
 async fn members_in_one_process_are_isolated() {
-    let (one, other) = tokio::join!(Member::start_with(Config::for_test()), Member::start_with(Config::for_test()));
+    let (one, other) =
+        tokio::join!(TestServer::start_with(Config::for_test()), TestServer::start_with(Config::for_test()));
     one.put("k", "one").await;
     assert_eq!(other.get("k").await, None);
     assert_ne!(one.endpoint, other.endpoint);
@@ -32,7 +34,7 @@ async fn members_in_one_process_are_isolated() {
 async fn acknowledged_writes_survive_restart() {
     for graceful in [true, false] {
         let data = tempfile::tempdir().unwrap();
-        let member = Member::start_with(on_disk(data.path())).await;
+        let member = TestServer::start_with(on_disk(data.path())).await;
         member.lease().lease_grant(pb::LeaseGrantRequest { ttl: 600, id: 7 }).await.unwrap();
         for i in 0..50 {
             member.put(&format!("k{i:02}"), "1").await;
@@ -48,7 +50,7 @@ async fn acknowledged_writes_survive_restart() {
             member.kill()
         }
 
-        let member = Member::start_with(on_disk(data.path())).await;
+        let member = TestServer::start_with(on_disk(data.path())).await;
         let after = member.range(range("\0", "\0")).await;
         assert_eq!(after.kvs, before.kvs, "graceful: {graceful}");
         let header = after.header.unwrap();
@@ -100,13 +102,13 @@ async fn existing_state_needs_peers_or_data_and_preserves_identity() {
     let refusal = Server::start(existing()).await.err().expect("there is nothing to join").to_string();
     assert!(refusal.contains("--initial-cluster-state=existing") && refusal.contains("snapshot restore"), "{refusal}");
 
-    let member = Member::start_with(on_disk(data.path())).await;
+    let member = TestServer::start_with(on_disk(data.path())).await;
     member.put("k", "v").await;
-    let id = async |member: &Member| member.range(range("k", "")).await.header.unwrap().member_id;
+    let id = async |member: &TestServer| member.range(range("k", "")).await.header.unwrap().member_id;
     let before = id(&member).await;
     member.shutdown().await;
     for config in [existing(), Config { force_new_cluster: true, ..on_disk(data.path()) }] {
-        let member = Member::start_with(config).await;
+        let member = TestServer::start_with(config).await;
         assert_eq!((id(&member).await, member.get("k").await.as_deref()), (before, Some("v")));
         member.shutdown().await;
     }

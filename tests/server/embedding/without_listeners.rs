@@ -10,9 +10,11 @@ use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;
 use pb::watch_client::WatchClient;
+use test_support::port;
+use test_support::wait::{PATIENCE, until};
 use tonic::Code;
 
-use crate::common::{PATIENCE, port, put, range, refusal, refused, until};
+use crate::helpers::grpc::{put, range, refusal, refused};
 
 fn in_memory() -> Config {
     Config { listen_client_urls: Vec::new(), ..Config::for_test() }

@@ -1,10 +1,7 @@
-//! Fixtures for snapshot and migration tests: kelson and etcd processes, and a data set that covers
-//! everything a migration must preserve.
-#![allow(dead_code, reason = "each test file uses its part")]
+//! A data set that covers everything that a snapshot or a migration must preserve, and the client
+//! that writes it and reads it back.
 
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
-use std::time::Duration;
+use std::path::Path;
 
 use kelson::proto::Record;
 use kelson::proto::etcdserverpb as pb;
@@ -12,167 +9,17 @@ use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;
-use rustix::process::{Pid, Signal, kill_process};
-use tonic::Code;
-use tonic::transport::{Channel, Endpoint};
+use test_support::command::text;
+use test_support::member::Member;
+use test_support::port::free_url;
+use tonic::transport::Channel;
 
-use crate::port::free_url;
+use crate::helpers::clients::Connect;
 
-pub const KELSON: &str = env!("CARGO_BIN_EXE_kelson");
-/// Number of readiness checks at startup. It is high because build machines can be slow.
-pub const START_ATTEMPTS: u32 = 600;
-pub const START_PAUSE: Duration = Duration::from_millis(100);
 pub const LEASE: i64 = 0x1234;
 pub const LEASE_TTL: i64 = 600;
 pub const BUMP: i64 = 1_000_000_000;
 pub const BIG_BYTES: usize = 300_000;
-
-/// Returns the directory with etcd's binaries, or prints a skip notice if they are missing.
-pub fn peers() -> Option<PathBuf> {
-    let home = || Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache/kelson-peers"));
-    let dir = std::env::var_os("KELSON_PEERS").map(PathBuf::from).or_else(home)?;
-    if ["etcd", "etcdctl", "etcdutl"].iter().all(|program| dir.join(program).is_file()) {
-        return Some(dir);
-    }
-    println!("skipped: no etcd, etcdctl, etcdutl in {}", dir.display());
-    println!(
-        "take them from https://github.com/etcd-io/etcd/releases/tag/v3.7.3 and set KELSON_PEERS to their directory"
-    );
-    None
-}
-
-pub fn run(program: impl AsRef<Path>, args: &[&str]) -> Output {
-    let mut command = Command::new(program.as_ref());
-    let has = |flag| args.iter().any(|arg| arg.starts_with(flag));
-    // On a busy machine, the bcrypt hash of a login outlasts the default timeouts.
-    if has("--user") && !has("--dial-timeout") && !has("--command-timeout") {
-        command.envs([("ETCDCTL_DIAL_TIMEOUT", "1m"), ("ETCDCTL_COMMAND_TIMEOUT", "1m")]);
-    }
-    command.args(args).stdin(Stdio::null()).output().expect("the program starts")
-}
-
-/// Runs a command that must succeed and returns its stdout.
-pub fn text(program: impl AsRef<Path>, args: &[&str]) -> String {
-    let output = run(program, args);
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{args:?}: {stderr}");
-    String::from_utf8(output.stdout).unwrap()
-}
-
-/// Runs `kelson` with arguments that must fail and returns its stderr.
-pub fn refusal(args: &[&str]) -> String {
-    let output = run(KELSON, args);
-    assert!(!output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stdout));
-    String::from_utf8(output.stderr).unwrap()
-}
-
-/// A temporary directory for one test.
-pub struct Scratch(pub tempfile::TempDir);
-
-impl Scratch {
-    pub fn new() -> Self {
-        Self(tempfile::tempdir().unwrap())
-    }
-
-    pub fn path(&self, name: &str) -> String {
-        self.0.path().join(name).to_str().unwrap().to_owned()
-    }
-}
-
-/// A running kelson or etcd process, killed on drop.
-pub struct Member {
-    pub child: Child,
-    pub url: String,
-    pub peer_url: String,
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        self.child.kill().expect("it is our child");
-        self.child.wait().expect("it is our child");
-    }
-}
-
-/// Spawns `command` with stdout discarded and stderr inherited.
-pub fn spawn(command: &mut Command) -> Child {
-    command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap()
-}
-
-impl Member {
-    /// Starts `program` on `data_dir` with etcd's flags and waits until it serves requests. A
-    /// restored etcd needs the `peer_url` that it was restored with.
-    pub async fn start(program: impl AsRef<Path>, data_dir: &str, peer_url: Option<&str>) -> Self {
-        Self::start_with(program, data_dir, peer_url, None, &[]).await
-    }
-
-    /// Like [`Member::start`], with extra flags and an optional second client URL.
-    pub async fn start_with(
-        program: impl AsRef<Path>,
-        data_dir: &str,
-        peer_url: Option<&str>,
-        more_url: Option<&str>,
-        more: &[&str],
-    ) -> Self {
-        let url = free_url();
-        let urls = [Some(url.as_str()), more_url].into_iter().flatten().collect::<Vec<_>>().join(",");
-        let listen = free_url();
-        let mut command = Command::new(program.as_ref());
-        command.args(["--data-dir", data_dir, "--log-level", "error"]).args([
-            "--listen-client-urls",
-            &urls,
-            "--advertise-client-urls",
-            &urls,
-        ]);
-        command.args(more);
-        let peer_url = peer_url.unwrap_or(&listen).to_owned();
-        command.args(["--listen-peer-urls", &peer_url]);
-        if !program.as_ref().ends_with("kelson") {
-            let cluster = format!("default={peer_url}");
-            command.args(["--initial-advertise-peer-urls", &peer_url, "--initial-cluster", &cluster]);
-        }
-        let member = Self { child: spawn(&mut command), url, peer_url };
-        member.answering().await
-    }
-
-    /// Waits until the member serves requests.
-    pub async fn answering(mut self) -> Self {
-        for _ in 0..START_ATTEMPTS {
-            if let Some(status) = self.child.try_wait().unwrap() {
-                panic!("the member at {}: {status}", self.url);
-            }
-            if let Ok(channel) = Endpoint::from_shared(self.url.clone()).unwrap().connect().await {
-                let get = pb::RangeRequest { key: "x".into(), ..Default::default() };
-                // With auth enabled, a ready member rejects anonymous requests with
-                // `InvalidArgument`.
-                let answer = KvClient::new(channel).range(get).await;
-                if answer.map_or_else(|status| status.code() == Code::InvalidArgument, |_| true) {
-                    return self;
-                }
-            }
-            tokio::time::sleep(START_PAUSE).await;
-        }
-        panic!("the member at {} does not answer", self.url);
-    }
-
-    pub async fn client(&self) -> Client {
-        Client(Endpoint::from_shared(self.url.clone()).unwrap().connect().await.unwrap())
-    }
-
-    /// Shuts the member down gracefully.
-    pub fn stop(mut self) {
-        kill_process(Pid::from_child(&self.child), Signal::TERM).unwrap();
-        self.child.wait().unwrap();
-    }
-
-    /// Stops an etcd that has just started on a restored directory, after its first database commit.
-    ///
-    /// etcd serves requests before it handles SIGTERM, so an early signal kills it. kelson then
-    /// cannot tell whether the WAL predates the restore. The Hash RPC forces a commit.
-    pub async fn commit_and_stop(self) {
-        self.client().await.maintenance().hash(pb::HashRequest {}).await.unwrap();
-        self.stop();
-    }
-}
 
 /// The client-visible state that a restore or migration must preserve.
 #[derive(Debug, PartialEq)]
@@ -188,9 +35,10 @@ pub struct Seen {
     pub alarms: Vec<pb::AlarmMember>,
 }
 
-pub struct Client(pub Channel);
+/// A connection to one member.
+pub struct StoreClient(pub Channel);
 
-impl Client {
+impl StoreClient {
     pub fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.0.clone()).max_decoding_message_size(usize::MAX)
     }
@@ -329,7 +177,16 @@ pub async fn restored_etcd(peers: &Path, file: &str, dir: &str, more: &[&str]) -
     let args = ["snapshot", "restore", file, "--data-dir", dir, "--initial-cluster", &cluster];
     let args = [&args[..], &["--initial-advertise-peer-urls", &peer], more].concat();
     text(peers.join("etcdutl"), &args);
-    let etcd = Member::start(peers.join("etcd"), dir, Some(&peer)).await;
+    let etcd = Member::on_data_dir(peers.join("etcd"), dir).with_peer_url(&peer).started().await;
     assert_eq!(etcd.peer_url, peer);
     etcd
+}
+
+/// Stops an etcd that has just started on a restored directory, after its first database commit.
+///
+/// etcd serves requests before it handles SIGTERM, so an early signal kills it. kelson then
+/// cannot tell whether the WAL predates the restore. The Hash RPC forces a commit.
+pub async fn commit_and_stop(mut etcd: Member) {
+    etcd.connect().await.maintenance().hash(pb::HashRequest {}).await.unwrap();
+    etcd.stop().await;
 }

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 
 use kelson::config::Url;
 use kelson::{Config, Server};
+use test_support::port::free_url;
 use tonic::transport::{Channel, Endpoint};
-
-use super::port::free_url;
 
 /// Returns configurations for `count` in-memory members, each with its own peer port.
 pub fn configs(count: usize) -> Vec<Config> {

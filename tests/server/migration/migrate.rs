@@ -20,6 +20,12 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use kelson::internal::base::tunable::test_size;
 use kelson::proto::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
+use test_support::command::{run, text};
+use test_support::etcd::peers;
+use test_support::member::Member;
+use test_support::port::free_url;
+use test_support::scratch::Scratch;
+use test_support::wait;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -28,10 +34,10 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::ServiceExt;
 
-use crate::port::free_url;
-use crate::stores::{
-    Client, KELSON, LEASE, Member, Scratch, expect_everything, peers, refusal, restored_etcd, run, spawn, text,
-};
+use crate::helpers::KELSON;
+use crate::helpers::clients::Connect;
+use crate::helpers::dataset::{LEASE, StoreClient, commit_and_stop, expect_everything, restored_etcd};
+use crate::helpers::processes::refusal;
 
 const MIGRATE: &[&str] = &["--migrate-from-etcd"];
 /// Number of writes just before etcd is killed, so that its database lags behind its WAL.
@@ -42,7 +48,7 @@ const KILLS: i64 = 8;
 const LONGER_PUTS: i64 = 300;
 const LOOK_PAUSE: Duration = Duration::from_millis(5);
 
-impl Client {
+impl StoreClient {
     /// Returns the cluster ID and each member's ID and peer URLs.
     async fn who(&self) -> (u64, BTreeMap<u64, Vec<String>>) {
         let mut client = ClusterClient::new(self.0.clone());
@@ -66,14 +72,8 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 /// Starts `program` on a data directory that it must reject, and returns its stderr.
-fn no_start(program: impl AsRef<Path>, data_dir: &str, more: &[&str]) -> String {
-    let [client, peer] = [free_url(), free_url()];
-    let cluster = format!("default={peer}");
-    let urls = ["--listen-client-urls", &client, "--advertise-client-urls", &client, "--listen-peer-urls", &peer];
-    let who = ["--initial-advertise-peer-urls", &peer, "--initial-cluster", &cluster, "--data-dir", data_dir];
-    let output = run(program, &[&urls[..], &who, more].concat());
-    assert!(!output.status.success());
-    String::from_utf8_lossy(&output.stderr).into_owned()
+async fn no_start(program: impl AsRef<Path>, data_dir: &str, more: &[&str]) -> String {
+    Member::temporary(program, "default").with_data_dir(data_dir).with_flags(more).start_failure().await
 }
 
 #[tokio::test]
@@ -81,14 +81,14 @@ async fn import_preserves_etcd_data_and_identity() {
     let Some(peers) = peers() else { return };
     let scratch = Scratch::new();
     let data = scratch.path("data");
-    let etcd = Member::start(peers.join("etcd"), &data, None).await;
-    let client = etcd.client().await;
+    let mut etcd = Member::on_data_dir(peers.join("etcd"), &data).started().await;
+    let client = etcd.connect().await;
     client.fill().await;
     let (before, who) = (client.see().await, client.who().await);
     expect_everything(&before);
-    let running = no_start(KELSON, &data, MIGRATE);
+    let running = no_start(KELSON, &data, MIGRATE).await;
     assert!(running.contains("stop it first"), "{running}");
-    etcd.stop();
+    etcd.stop().await;
 
     let etcds = [Path::new(&data).join("member/snap"), Path::new(&data).join("member/wal")];
     let left = etcds.each_ref().map(|dir| files(dir));
@@ -96,11 +96,11 @@ async fn import_preserves_etcd_data_and_identity() {
     assert!(looked.starts_with("etcd member") && looked.contains(" /leased/*"), "{looked}");
     let verified = text(KELSON, &["verify", &data]);
     assert!(verified.contains(&format!("revision {}, hash", before.revision)), "{verified}");
-    let refused = no_start(KELSON, &data, &[]);
+    let refused = no_start(KELSON, &data, &[]).await;
     assert!(refused.contains("--migrate-from-etcd"), "{refused}");
     assert!(!Path::new(&data).join("version").exists(), "nothing is written there");
-    let member = Member::start_with(KELSON, &data, None, None, MIGRATE).await;
-    let client = member.client().await;
+    let member = Member::on_data_dir(KELSON, &data).with_flags(MIGRATE).started().await;
+    let client = member.connect().await;
     assert_eq!((client.see().await, client.who().await), (before, who));
     let revision = client.see().await.revision;
     client.goes_on_behind(revision).await;
@@ -110,18 +110,18 @@ async fn import_preserves_etcd_data_and_identity() {
     // kelson now starts on the directory with or without the flag, and etcd refuses to start on its
     // stale files.
     for more in [MIGRATE, &[]] {
-        let member = Member::start_with(KELSON, &data, None, None, more).await;
-        assert_eq!(member.client().await.see().await, after);
-        member.stop();
+        let mut member = Member::on_data_dir(KELSON, &data).with_flags(more).started().await;
+        assert_eq!(member.connect().await.see().await, after);
+        member.stop().await;
     }
     for (dir, left) in etcds.iter().zip(&left) {
         let now = files(dir);
         assert!(left.values().all(|bytes| now.values().any(|kept| kept == bytes)), "{} was changed", dir.display());
     }
-    let refused = no_start(peers.join("etcd"), &data, &[]);
+    let refused = no_start(peers.join("etcd"), &data, &[]).await;
     assert!(refused.contains("ffffffffffffffff-ffffffffffffffff.wal"), "{refused}");
-    let member = Member::start(KELSON, &data, None).await;
-    assert_eq!(member.client().await.see().await, after);
+    let member = Member::on_data_dir(KELSON, &data).started().await;
+    assert_eq!(member.connect().await.see().await, after);
 }
 
 #[tokio::test]
@@ -129,8 +129,8 @@ async fn import_keeps_acknowledged_writes_of_killed_etcd() {
     let Some(peers) = peers() else { return };
     let scratch = Scratch::new();
     let data = scratch.path("data");
-    let etcd = Member::start(peers.join("etcd"), &data, None).await;
-    let client = etcd.client().await;
+    let etcd = Member::on_data_dir(peers.join("etcd"), &data).started().await;
+    let client = etcd.connect().await;
     client.fill().await;
     let before = client.see().await;
     client.goes_on_behind(before.revision).await;
@@ -140,8 +140,8 @@ async fn import_keeps_acknowledged_writes_of_killed_etcd() {
     }
     client.delete("/late/000", "").await;
     drop(etcd);
-    let member = Member::start_with(KELSON, &data, None, None, MIGRATE).await;
-    let after = member.client().await.see().await;
+    let member = Member::on_data_dir(KELSON, &data).with_flags(MIGRATE).started().await;
+    let after = member.connect().await.see().await;
     assert_eq!((after.revision, last), (last + 1, before.revision + 1 + LAST_PUTS));
     let (_, _, newest) = after.past.last().unwrap();
     assert_eq!(newest.iter().filter(|record| record.key().starts_with(b"/late/")).count() as i64, LAST_PUTS - 1);
@@ -156,21 +156,21 @@ async fn directory_restored_by_etcdutl_imports_without_flag() {
     let Some(peers) = peers() else { return };
     let scratch = Scratch::new();
     let (file, old, new) = (scratch.path("s.db"), scratch.path("old"), scratch.path("new"));
-    let etcd = Member::start(peers.join("etcd"), &old, None).await;
-    etcd.client().await.fill().await;
-    let before = etcd.client().await.see().await;
-    text(peers.join("etcdctl"), &["--endpoints", &etcd.url, "snapshot", "save", &file]);
+    let etcd = Member::on_data_dir(peers.join("etcd"), &old).started().await;
+    etcd.connect().await.fill().await;
+    let before = etcd.connect().await.see().await;
+    text(peers.join("etcdctl"), &["--endpoints", &etcd.client_url, "snapshot", "save", &file]);
     drop(etcd);
     text(peers.join("etcdutl"), &["snapshot", "restore", &file, "--data-dir", &new]);
-    let member = Member::start(KELSON, &new, None).await;
-    let client = member.client().await;
+    let member = Member::on_data_dir(KELSON, &new).started().await;
+    let client = member.connect().await;
     assert_eq!(client.see().await, before);
     assert_eq!(client.who().await.1.into_keys().collect::<Vec<_>>(), [0x8e9e_05c5_2164_694d]);
     drop(member);
     // Once etcd has run on a restored directory, the flag is required again.
     let again = scratch.path("again");
-    restored_etcd(&peers, &file, &again, &[]).await.commit_and_stop().await;
-    let refused = no_start(KELSON, &again, &[]);
+    commit_and_stop(restored_etcd(&peers, &file, &again, &[]).await).await;
+    let refused = no_start(KELSON, &again, &[]).await;
     assert!(refused.contains("--migrate-from-etcd"), "{refused}");
 }
 
@@ -181,9 +181,9 @@ async fn member_restored_by_etcdutl_can_start_after_its_peers() {
     let Some(peers) = peers() else { return };
     let (scratch, peer_urls) = (Scratch::new(), [free_url(), free_url(), free_url()]);
     let (file, old) = (scratch.path("s.db"), scratch.path("old"));
-    let etcd = Member::start(peers.join("etcd"), &old, None).await;
-    etcd.client().await.put("/before", b"the restore", 0).await;
-    text(peers.join("etcdctl"), &["--endpoints", &etcd.url, "snapshot", "save", &file]);
+    let etcd = Member::on_data_dir(peers.join("etcd"), &old).started().await;
+    etcd.connect().await.put("/before", b"the restore", 0).await;
+    text(peers.join("etcdctl"), &["--endpoints", &etcd.client_url, "snapshot", "save", &file]);
     drop(etcd);
     let cluster = initial_cluster(&peer_urls);
     for (name, url) in NAMES.into_iter().zip(&peer_urls) {
@@ -193,15 +193,15 @@ async fn member_restored_by_etcdutl_can_start_after_its_peers() {
     }
     let etcds = [0, 1].map(|which| start(which, &peers.join("etcd"), &scratch, &peer_urls, &[]));
     let [first, second] = etcds;
-    let (first, second) = (first.answering().await, second.answering().await);
-    first.client().await.put("/with", b"two", 0).await;
-    first.commit_and_stop().await;
-    second.commit_and_stop().await;
+    let (first, second) = (first.serving().await, second.serving().await);
+    first.connect().await.put("/with", b"two", 0).await;
+    commit_and_stop(first).await;
+    commit_and_stop(second).await;
     let ours = |which: usize, more: &[&str]| start(which, Path::new(KELSON), &scratch, &peer_urls, more);
     let (first, second) = (ours(0, MIGRATE), ours(1, MIGRATE));
-    let (first, _second) = (first.answering().await, second.answering().await);
-    let third = ours(2, &[]).answering().await;
-    assert_eq!(third.client().await.see().await, first.client().await.see().await);
+    let (first, _second) = (first.serving().await, second.serving().await);
+    let third = ours(2, &[]).serving().await;
+    assert_eq!(third.connect().await.see().await, first.connect().await.see().await);
 }
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -213,15 +213,12 @@ fn initial_cluster(peer_urls: &[String; 3]) -> String {
 
 /// Starts member `which` of a three-member etcd or kelson cluster in its own directory.
 fn start(which: usize, program: &Path, scratch: &Scratch, peer_urls: &[String; 3], more: &[&str]) -> Member {
-    let (url, peer_url) = (free_url(), peer_urls[which].clone());
-    let mut command = Command::new(program);
-    command
-        .args(["--name", NAMES[which], "--data-dir", &scratch.path(NAMES[which]), "--log-level", "error"])
-        .args(more);
-    command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);
-    command.args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url]);
-    command.args(["--initial-cluster", &initial_cluster(peer_urls)]);
-    Member { child: spawn(&mut command), url, peer_url }
+    let mut member = Member::temporary(program, NAMES[which])
+        .with_data_dir(scratch.path(NAMES[which]))
+        .with_peer_url(&peer_urls[which])
+        .with_flags(more);
+    member.start(&initial_cluster(peer_urls), "new");
+    member
 }
 
 /// Starts all three members and waits until they serve requests.
@@ -229,7 +226,7 @@ async fn three(program: &Path, scratch: &Scratch, peer_urls: &[String; 3], more:
     let members: Vec<_> = (0..3).map(|which| start(which, program, scratch, peer_urls, more)).collect();
     let mut running = Vec::new();
     for member in members {
-        running.push(member.answering().await);
+        running.push(member.serving().await);
     }
     running
 }
@@ -240,24 +237,24 @@ async fn killed_etcd_cluster_restarts_as_kelson_cluster() {
     let scratch = Scratch::new();
     let peer_urls = [free_url(), free_url(), free_url()];
     let etcds = three(&peers.join("etcd"), &scratch, &peer_urls, &[]).await;
-    let client = etcds[0].client().await;
+    let client = etcds[0].connect().await;
     client.fill().await;
     let (before, who) = (client.see().await, client.who().await);
     client.goes_on_behind(before.revision).await;
     for number in 0..LAST_PUTS {
-        etcds[number as usize % 3].client().await.put(&format!("/late/{number:03}"), b"late", 0).await;
+        etcds[number as usize % 3].connect().await.put(&format!("/late/{number:03}"), b"late", 0).await;
     }
     // Kill all members at once.
     drop(etcds);
     let members = three(Path::new(KELSON), &scratch, &peer_urls, MIGRATE).await;
-    let client = members[0].client().await;
+    let client = members[0].connect().await;
     assert_eq!(client.who().await, who);
     let last = client.put("/after", b"all", 0).await;
     assert_eq!(last, before.revision + 1 + LAST_PUTS + 1);
     let seen = client.see().await;
     assert!(seen.past.iter().any(|past| past.0 == before.revision));
     for member in &members[1..] {
-        assert_eq!(member.client().await.see().await, seen);
+        assert_eq!(member.connect().await.see().await, seen);
     }
 }
 
@@ -268,24 +265,24 @@ async fn cluster_migrates_one_member_at_a_time() {
     let Some(peers) = peers() else { return };
     let (scratch, peer_urls) = (Scratch::new(), [free_url(), free_url(), free_url()]);
     let mut etcds = three(&peers.join("etcd"), &scratch, &peer_urls, &[]).await;
-    let who = etcds[0].client().await.who().await;
-    etcds[0].client().await.put("/with", b"three", 0).await;
+    let who = etcds[0].connect().await.who().await;
+    etcds[0].connect().await.put("/with", b"three", 0).await;
     let ours = |which: usize| start(which, Path::new(KELSON), &scratch, &peer_urls, MIGRATE);
-    etcds.remove(0).stop();
+    etcds.remove(0).stop().await;
     let first = ours(0);
     // The stopped member may have been the leader, so wait for an election.
     let second = etcds.remove(0);
-    let left = second.answering().await;
-    let last = left.client().await.put("/with", b"two", 0).await;
-    left.stop();
-    let (second, first) = (ours(1).answering().await, first.answering().await);
-    assert_eq!(first.client().await.put("/without", b"the third", 0).await, last + 1);
-    etcds.remove(0).stop();
-    let third = ours(2).answering().await;
-    let seen = third.client().await.see().await;
-    assert_eq!((seen.revision, third.client().await.who().await), (last + 1, who));
+    let mut left = second.serving().await;
+    let last = left.connect().await.put("/with", b"two", 0).await;
+    left.stop().await;
+    let (second, first) = (ours(1).serving().await, first.serving().await);
+    assert_eq!(first.connect().await.put("/without", b"the third", 0).await, last + 1);
+    etcds.remove(0).stop().await;
+    let third = ours(2).serving().await;
+    let seen = third.connect().await.see().await;
+    assert_eq!((seen.revision, third.connect().await.who().await), (last + 1, who));
     for member in [&first, &second] {
-        assert_eq!(member.client().await.see().await, seen);
+        assert_eq!(member.connect().await.see().await, seen);
     }
 }
 
@@ -294,11 +291,11 @@ async fn exported_directory_runs_under_etcd() {
     let Some(peers) = peers() else { return };
     let scratch = Scratch::new();
     let (old, file, peer) = (scratch.path("old"), scratch.path("s.db"), free_url());
-    let member = Member::start(KELSON, &old, None).await;
-    let client = member.client().await;
+    let member = Member::on_data_dir(KELSON, &old).started().await;
+    let client = member.connect().await;
     client.fill().await;
     let before = client.see().await;
-    text(KELSON, &["snapshot", "save", &file, "--endpoints", &member.url]);
+    text(KELSON, &["snapshot", "save", &file, "--endpoints", &member.client_url]);
     let (from_running, new) = (scratch.path("running"), ["from-member", "from-file"].map(|name| scratch.path(name)));
     let refused = refusal(&["snapshot", "export", &old, "--data-dir", &from_running]);
     assert!(refused.contains("in use by another process") && !Path::new(&from_running).exists(), "{refused}");
@@ -306,25 +303,25 @@ async fn exported_directory_runs_under_etcd() {
     for (from, to) in [&old, &file].into_iter().zip(&new) {
         let who = ["--initial-advertise-peer-urls", &peer];
         text(KELSON, &[&["snapshot", "export", from, "--data-dir", to][..], &who].concat());
-        let etcd = Member::start(peers.join("etcd"), to, Some(&peer)).await;
-        let client = etcd.client().await;
+        let mut etcd = Member::on_data_dir(peers.join("etcd"), to).with_peer_url(&peer).started().await;
+        let client = etcd.connect().await;
         assert_eq!(client.see().await, before);
         client.goes_on_behind(before.revision).await;
         let after = client.see().await;
-        etcd.stop();
-        let etcd = Member::start(peers.join("etcd"), to, Some(&peer)).await;
-        assert_eq!(etcd.client().await.see().await, after);
+        etcd.stop().await;
+        let etcd = Member::on_data_dir(peers.join("etcd"), to).with_peer_url(&peer).started().await;
+        assert_eq!(etcd.connect().await.see().await, after);
     }
 
     // A start recreates the guard file. etcd then refuses to bootstrap in kelson's directory, and
     // the attempt does no harm.
     let guard = Path::new(&old).join("member/wal");
     fs::remove_dir_all(&guard).unwrap();
-    Member::start(KELSON, &old, None).await.stop();
-    let refused = no_start(peers.join("etcd"), &old, &[]);
+    Member::on_data_dir(KELSON, &old).started().await.stop().await;
+    let refused = no_start(peers.join("etcd"), &old, &[]).await;
     assert!(refused.contains("ffffffffffffffff-ffffffffffffffff.wal"), "{refused}");
-    let member = Member::start(KELSON, &old, None).await;
-    assert_eq!(member.client().await.see().await, before);
+    let member = Member::on_data_dir(KELSON, &old).started().await;
+    assert_eq!(member.connect().await.see().await, before);
 }
 
 /// Returns the source binaries to test: kelson, and etcd if it is installed.
@@ -370,21 +367,21 @@ async fn live_migration_preserves_all_data() {
 async fn follow(program: &Path) {
     let scratch = Scratch::new();
     let (old, new) = (scratch.path("old"), scratch.path("new"));
-    let source = Member::start(program, &old, None).await;
-    let client = source.client().await;
+    let source = Member::on_data_dir(program, &old).started().await;
+    let client = source.connect().await;
     client.fill().await;
     client.goes_on_behind(client.see().await.revision).await;
     let grant = async |id, ttl| drop(client.lease().lease_grant(pb::LeaseGrantRequest { ttl, id }).await.unwrap());
     grant(101, 900).await;
     grant(102, 900).await;
     client.put("/leased/again", b"1", 101).await;
-    let args = ["--from", &source.url, "--data-dir", &new];
+    let args = ["--from", &source.client_url, "--data-dir", &new];
     let follower = Follower::start(&args);
     for number in 0..LAST_PUTS {
         client.put(&format!("/while/{number:03}"), b"it follows", 0).await;
     }
     drop(follower);
-    assert!(no_start(KELSON, &new, &[]).contains("--finish"), "no member starts on half of it");
+    assert!(no_start(KELSON, &new, &[]).await.contains("--finish"), "no member starts on half of it");
 
     // The next run catches up on all kinds of changes, including leases that were granted and
     // revoked in between.
@@ -410,9 +407,9 @@ async fn follow(program: &Path) {
 
     let before = client.see().await;
     assert_eq!(before.leases.iter().map(|lease| lease.0).collect::<Vec<_>>(), [99, 101, 102, LEASE]);
-    let member = Member::start(KELSON, &new, None).await;
-    assert_eq!(member.client().await.see().await, before);
-    assert_eq!(member.client().await.put("/after", b"the move", 0).await, last + 1);
+    let member = Member::on_data_dir(KELSON, &new).started().await;
+    assert_eq!(member.connect().await.see().await, before);
+    assert_eq!(member.connect().await.put("/after", b"the move", 0).await, last + 1);
     assert!(refusal(&[&["migrate"][..], &args].concat()).contains("not empty"), "it is a member's now");
 }
 
@@ -427,12 +424,12 @@ async fn live_migration_survives_repeated_kills() {
 async fn kill_again_and_again(program: &Path) {
     let scratch = Scratch::new();
     let (old, new) = (scratch.path("old"), scratch.path("new"));
-    let source = Member::start(program, &old, None).await;
+    let source = Member::on_data_dir(program, &old).started().await;
     let written = Arc::new(AtomicI64::new(0));
     let is_over = Arc::new(AtomicBool::new(false));
     let mut writers = Vec::new();
     for writer in 0..4 {
-        let (client, written, is_over) = (source.client().await, written.clone(), is_over.clone());
+        let (client, written, is_over) = (source.connect().await, written.clone(), is_over.clone());
         writers.push(tokio::spawn(async move {
             while !is_over.load(Relaxed) {
                 let number = written.fetch_add(1, Relaxed);
@@ -440,7 +437,7 @@ async fn kill_again_and_again(program: &Path) {
             }
         }));
     }
-    let args = ["--from", &source.url, "--data-dir", &new];
+    let args = ["--from", &source.client_url, "--data-dir", &new];
     for kill in 0..KILLS {
         let mut child = Command::new(KELSON).arg("migrate").args(args).stderr(Stdio::null()).spawn().unwrap();
         // Lifetimes increase, so early kills hit the snapshot phase and later ones the watch phase.
@@ -458,18 +455,18 @@ async fn kill_again_and_again(program: &Path) {
     text(KELSON, &[&["migrate"][..], &args, &["--finish"]].concat());
     let hash = async |member: &Member| {
         let hash =
-            member.client().await.maintenance().hash_kv(pb::HashKvRequest::default()).await.unwrap().into_inner();
+            member.connect().await.maintenance().hash_kv(pb::HashKvRequest::default()).await.unwrap().into_inner();
         (hash.hash, hash.compact_revision, hash.header.unwrap().revision)
     };
     let before = hash(&source).await;
     assert_eq!(before.2, written.load(Relaxed) + 1);
-    let member = Member::start(KELSON, &new, None).await;
+    let member = Member::on_data_dir(KELSON, &new).started().await;
     assert_eq!(hash(&member).await, before);
 }
 
 /// Writes numbered keys until the fence rejects one. Returns the number of the last acknowledged
 /// key.
-async fn write_until_refused(client: Client) -> i64 {
+async fn write_until_refused(client: StoreClient) -> i64 {
     for number in 1.. {
         let put = pb::PutRequest { key: format!("/fenced/{number}").into(), ..Default::default() };
         if let Err(status) = client.kv().put(put).await {
@@ -496,12 +493,12 @@ async fn fence_stops_writes_and_keeps_all_acknowledged_ones() {
 async fn fence(program: &Path) {
     let scratch = Scratch::new();
     let (old, new) = (scratch.path("old"), scratch.path("new"));
-    let source = Member::start(program, &old, None).await;
-    let client = source.client().await;
+    let source = Member::on_data_dir(program, &old).started().await;
+    let client = source.connect().await;
     client.put("/first", b"1", 0).await;
-    let writer = tokio::spawn(write_until_refused(source.client().await));
-    drop(Follower::start(&["--from", &source.url, "--data-dir", &new]));
-    let mut finish = vec!["migrate", "--from", &source.url, "--data-dir", &new, "--finish", "--fence"];
+    let writer = tokio::spawn(write_until_refused(source.connect().await));
+    drop(Follower::start(&["--from", &source.client_url, "--data-dir", &new]));
+    let mut finish = vec!["migrate", "--from", &source.client_url, "--data-dir", &new, "--finish", "--fence"];
     assert!(refusal(&finish).contains("--user"));
     finish.extend(["--user", "root:secret"]);
     let owned: Vec<String> = finish.iter().map(ToString::to_string).collect();
@@ -510,21 +507,24 @@ async fn fence(program: &Path) {
     let last = writer.await.unwrap() + 1;
     assert!(client.all_at(0).await.is_err());
     // Expiry is a revocation, so not even root may revoke a lease.
-    let refused = refusal(&["ctl", "--endpoints", &source.url, "--user", "root:secret", "lease", "revoke", "1"]);
+    let refused = refusal(&["ctl", "--endpoints", &source.client_url, "--user", "root:secret", "lease", "revoke", "1"]);
     assert!(refused.contains("corrupt cluster"), "{refused}");
-    let member = Member::start(KELSON, &new, None).await;
-    let there = member.client().await.all_at(0).await.unwrap();
+    let member = Member::on_data_dir(KELSON, &new).started().await;
+    let there = member.connect().await.all_at(0).await.unwrap();
     assert_eq!((there.count, there.header.unwrap().revision), (last, last + 1), "and no users came with it");
 
     // Fencing again must work even though the fence's user exists, both with auth enabled and after
     // it is disabled.
     let again = |dir: &str, user: &str| {
         let dir = scratch.path(dir);
-        text(KELSON, &["migrate", "--from", &source.url, "--data-dir", &dir, "--finish", "--fence", "--user", user])
+        text(
+            KELSON,
+            &["migrate", "--from", &source.client_url, "--data-dir", &dir, "--finish", "--fence", "--user", user],
+        )
     };
     let everything = format!("Everything up to revision {} ", last + 1);
     assert!(again("second", "root:secret").starts_with(&everything));
-    text(KELSON, &["migrate", "--from", &source.url, "--unfreeze", "--user", "root:secret"]);
+    text(KELSON, &["migrate", "--from", &source.client_url, "--unfreeze", "--user", "root:secret"]);
     assert!(client.all_at(0).await.is_ok());
     let said = again("third", "root:another");
     assert!(said.starts_with(&everything) && said.contains("--unfreeze"), "{said}");
@@ -541,10 +541,10 @@ async fn migration_takes_new_snapshot_after_compaction_or_auth_change() {
 async fn begin_anew(program: &Path) {
     let scratch = Scratch::new();
     let (old, new) = (scratch.path("old"), scratch.path("new"));
-    let source = Member::start(program, &old, None).await;
-    let client = source.client().await;
+    let source = Member::on_data_dir(program, &old).started().await;
+    let client = source.connect().await;
     client.put("/a", b"1", 0).await;
-    let args = ["--from", &source.url, "--data-dir", &new];
+    let args = ["--from", &source.client_url, "--data-dir", &new];
     drop(Follower::start(&args));
     // A watch cannot deliver compacted revisions or users' password hashes, so both need a new
     // snapshot.
@@ -558,11 +558,11 @@ async fn begin_anew(program: &Path) {
     text(KELSON, &[&["migrate"][..], &args, &user].concat());
 
     let token = ["--initial-cluster-token", "other"];
-    let other = Member::start_with(KELSON, &scratch.path("other"), None, None, &token).await;
-    other.client().await.put("/other", b"1", 0).await;
-    let member = Member::start(KELSON, &new, None).await;
+    let other = Member::on_data_dir(KELSON, scratch.path("other")).with_flags(&token).started().await;
+    other.connect().await.put("/other", b"1", 0).await;
+    let member = Member::on_data_dir(KELSON, &new).started().await;
     let file = scratch.path("s.db");
-    let save = ["snapshot", "save", &file, "--endpoints", &member.url];
+    let save = ["snapshot", "save", &file, "--endpoints", &member.client_url];
     assert!(refusal(&save).contains("user name"));
     text(KELSON, &[&save[..], &["--user", "root:secret"]].concat());
     drop(member);
@@ -571,14 +571,14 @@ async fn begin_anew(program: &Path) {
     // with the local data.
     let site = scratch.path("site");
     let follow = |url| ["--from", url, "--data-dir", site.as_str()];
-    drop(Follower::start(&follow(&other.url)));
-    let refused = refusal(&[&["migrate"][..], &follow(&source.url), &["--user", "root:secret"]].concat());
+    drop(Follower::start(&follow(&other.client_url)));
+    let refused = refusal(&[&["migrate"][..], &follow(&source.client_url), &["--user", "root:secret"]].concat());
     assert!(refused.contains("follows cluster"), "{refused}");
-    let last = other.client().await.all_at(0).await.unwrap().kvs;
+    let last = other.connect().await.all_at(0).await.unwrap().kvs;
     drop(other);
     text(KELSON, &["migrate", "--data-dir", &site, "--finish", "--without-source"]);
-    let member = Member::start(KELSON, &site, None).await;
-    assert_eq!(member.client().await.all_at(0).await.unwrap().kvs, last);
+    let member = Member::on_data_dir(KELSON, &site).started().await;
+    assert_eq!(member.connect().await.all_at(0).await.unwrap().kvs, last);
 }
 
 /// A proxy that mimics etcd 3.4 by rejecting `AuthStatus`, which hides the auth state and auth
@@ -592,7 +592,7 @@ impl Old {
     async fn before(member: &Member) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let member = member.client().await.0;
+        let member = member.connect().await.0;
         let service = service_fn(move |request: http::Request<Incoming>| {
             let member = member.clone();
             async move {
@@ -621,14 +621,14 @@ async fn migration_preserves_users_and_auth_state() {
     for is_old in [false, true] {
         let scratch = Scratch::new();
         let (new, early) = (scratch.path("new"), scratch.path("early"));
-        let source = Member::start(KELSON, &scratch.path("old"), None).await;
-        source.client().await.put("/a", b"1", 0).await;
+        let source = Member::on_data_dir(KELSON, scratch.path("old")).started().await;
+        source.connect().await.put("/a", b"1", 0).await;
         let old = Old::before(&source).await;
-        let from = if is_old { &old.url } else { &source.url };
+        let from = if is_old { &old.url } else { &source.client_url };
         let follow = |dir| ["--from", from, "--data-dir", dir];
         drop(Follower::start(&follow(&early)));
         drop(Follower::start(&follow(&new)));
-        let change = |args: &[&str]| drop(text(KELSON, &[&["ctl", "--endpoints", &source.url], args].concat()));
+        let change = |args: &[&str]| drop(text(KELSON, &[&["ctl", "--endpoints", &source.client_url], args].concat()));
         change(&["user", "add", "root:secret"]);
         change(&["role", "add", "root"]);
         change(&["user", "grant-role", "root", "root"]);
@@ -638,14 +638,14 @@ async fn migration_preserves_users_and_auth_state() {
             text(KELSON, &[&["migrate", "--finish", "--user", "root:secret"], &follow(dir)[..], more].concat())
         };
         finish(&new, &[]);
-        let member = Member::start(KELSON, &new, None).await;
-        let refused = member.client().await.all_at(0).await.unwrap_err();
+        let member = Member::on_data_dir(KELSON, &new).started().await;
+        let refused = member.connect().await.all_at(0).await.unwrap_err();
         assert!(refused.message().contains("user name is empty"), "{is_old}: {refused}");
 
         // A fence left by an interrupted run stays in place, and its user is not migrated.
         assert!(finish(&early, &["--fence"]).contains("--unfreeze"));
-        let member = Member::start(KELSON, &early, None).await;
-        assert_eq!(member.client().await.all_at(0).await.unwrap().count, 1);
+        let member = Member::on_data_dir(KELSON, &early).started().await;
+        assert_eq!(member.connect().await.all_at(0).await.unwrap().count, 1);
     }
 }
 
@@ -717,15 +717,15 @@ async fn stand_by(program: &Path) {
     };
     // The standby starts before its source and waits for it.
     let standby = follow();
-    let start = || Member::start_with(program, &old, Some(&peer), Some(&at), &[]);
+    let start = || Member::on_data_dir(program, &old).with_peer_url(&peer).with_second_client_url(&at).started();
     let reaches = async |last: i64| {
         let what = format!("the standby at revision {last}");
-        crate::common::until(&what, || async { progress(&new) == Some((last, last)) }).await;
+        wait::until(&what, || async { progress(&new) == Some((last, last)) }).await;
     };
     let mut source = start().await;
-    source.client().await.fill().await;
-    let mut last = source.client().await.see().await.revision;
-    source.client().await.goes_on_behind(last).await;
+    source.connect().await.fill().await;
+    let mut last = source.connect().await.see().await.revision;
+    source.connect().await.goes_on_behind(last).await;
     reaches(last + 1).await;
     let mut asking = TcpStream::connect(page.strip_prefix("http://").unwrap()).await.unwrap();
     asking.write_all(b"GET /metrics HTTP/1.1\r\nhost: here\r\n\r\n").await.unwrap();
@@ -735,7 +735,7 @@ async fn stand_by(program: &Path) {
 
     for round in 0..3 {
         // Kill the source during writes and restart it.
-        let client = source.client().await;
+        let client = source.connect().await;
         let writer = tokio::spawn(async move {
             for number in 0.. {
                 let put = pb::PutRequest { key: format!("/{round}/{number}").into(), ..Default::default() };
@@ -748,12 +748,12 @@ async fn stand_by(program: &Path) {
         drop(source);
         writer.await.unwrap();
         source = start().await;
-        last = source.client().await.put("/there/again", b"", 0).await;
+        last = source.connect().await.put("/there/again", b"", 0).await;
         reaches(last).await;
     }
     wire.is_cut.send(true).unwrap();
     for number in 0..test_size(LAST_PUTS / 10, LAST_PUTS) {
-        last = source.client().await.put(&format!("/cut/{number}"), b"off", 0).await;
+        last = source.connect().await.put(&format!("/cut/{number}"), b"off", 0).await;
     }
     wire.is_cut.send(false).unwrap();
     reaches(last).await;
@@ -762,16 +762,16 @@ async fn stand_by(program: &Path) {
     drop(standby);
     files_to(&new, &planned);
     text(KELSON, &["migrate", "--from", &at, "--data-dir", &planned, "--finish"]);
-    let before = source.client().await.see().await;
-    let member = Member::start(KELSON, &planned, None).await;
-    assert_eq!(member.client().await.see().await, before);
+    let before = source.connect().await.see().await;
+    let member = Member::on_data_dir(KELSON, &planned).started().await;
+    assert_eq!(member.connect().await.see().await, before);
     drop(member);
 
     // The standby must not follow a source that was restored from a backup and has diverged,
     // because that would discard newer data.
     let (backup, set_back) = (scratch.path("backup.db"), scratch.path("set back"));
     text(KELSON, &["snapshot", "save", &backup, "--endpoints", &at]);
-    source.client().await.put("/behind", b"the backup", 0).await;
+    source.connect().await.put("/behind", b"the backup", 0).await;
     let mut standby = follow();
     reaches(last + 1).await;
     drop(source);
@@ -782,12 +782,13 @@ async fn stand_by(program: &Path) {
         let restore = ["snapshot", "restore", &backup, "--data-dir", &set_back];
         text(program.with_file_name("etcdutl"), &[&restore[..], &who].concat());
     }
-    let other = Member::start(program, &set_back, Some(&peer)).await;
-    other.client().await.put("/instead", b"", 0).await;
-    other.client().await.put("/and", b"more", 0).await;
-    other.stop();
-    let other = Member::start_with(program, &set_back, Some(&peer), Some(&at), &[]).await;
-    crate::common::until("the standby to end", || {
+    let mut other = Member::on_data_dir(program, &set_back).with_peer_url(&peer).started().await;
+    other.connect().await.put("/instead", b"", 0).await;
+    other.connect().await.put("/and", b"more", 0).await;
+    other.stop().await;
+    let other =
+        Member::on_data_dir(program, &set_back).with_peer_url(&peer).with_second_client_url(&at).started().await;
+    wait::until("the standby to end", || {
         let has_ended = standby.0.try_wait().unwrap().is_some();
         async move { has_ended }
     })
@@ -809,7 +810,7 @@ async fn stand_by(program: &Path) {
 
     // Fail over after losing the source.
     let standby = follow();
-    last = source.client().await.put("/last", b"words", 0).await;
+    last = source.connect().await.put("/last", b"words", 0).await;
     reaches(last).await;
     drop(source);
     drop(standby);
@@ -820,11 +821,11 @@ async fn stand_by(program: &Path) {
     let said = text(KELSON, &["migrate", "--data-dir", &new, "--finish", "--without-source"]);
     assert!(said.contains(&format!("LOST: revisions {} to {}, and any writes", last + 1, last + 3)), "{said}");
     assert!(!noted.exists());
-    let member = Member::start(KELSON, &new, None).await;
-    let there = member.client().await.all_at(0).await.unwrap();
+    let member = Member::on_data_dir(KELSON, &new).started().await;
+    let there = member.connect().await.all_at(0).await.unwrap();
     assert!(there.kvs.iter().any(|kv| kv.key() == b"/last" && kv.mod_revision() == last));
     // A client may have seen the lost revisions, so they are never issued again.
-    let refused = member.client().await.all_at(last + 3).await.unwrap_err();
+    let refused = member.connect().await.all_at(last + 3).await.unwrap_err();
     assert!(refused.message().contains("compacted"), "{refused}");
 }
 
@@ -859,23 +860,23 @@ fn damage(dir: &str, from: &[u8], to: &[u8]) -> usize {
 async fn verify_reports_corrupt_files_and_diverged_members() {
     let scratch = Scratch::new();
     let (first, second, file) = (scratch.path("first"), scratch.path("second"), scratch.path("s.db"));
-    let member = Member::start(KELSON, &first, None).await;
-    let client = member.client().await;
+    let mut member = Member::on_data_dir(KELSON, &first).started().await;
+    let client = member.connect().await;
     client.put("/marked/one", b"1", 0).await;
     let last = client.put("/more/two", b"2", 0).await;
-    text(KELSON, &["snapshot", "save", &file, "--endpoints", &member.url]);
+    text(KELSON, &["snapshot", "save", &file, "--endpoints", &member.client_url]);
     text(KELSON, &["snapshot", "restore", &file, "--data-dir", &second, "--initial-cluster-token=copy"]);
-    let other = Member::start(KELSON, &second, None).await;
-    let both = format!("{},{}", member.url, other.url);
+    let mut other = Member::on_data_dir(KELSON, &second).started().await;
+    let both = format!("{},{}", member.client_url, other.client_url);
     let compare = ["verify", "--endpoints", &both];
     let report = text(KELSON, &compare);
     assert!(report.ends_with("all hashes match\n") && report.contains("separate clusters"), "{report}");
     client.put("/more/three", b"3", 0).await;
-    other.client().await.put("/more/three", b"4", 0).await;
+    other.connect().await.put("/more/three", b"4", 0).await;
     let output = run(KELSON, &compare);
     assert!(!output.status.success() && String::from_utf8(output.stdout).unwrap().contains("has corrupt data"));
-    member.stop();
-    other.stop();
+    member.stop().await;
+    other.stop().await;
 
     for data in [&first, &second] {
         let looked = text(KELSON, &["inspect", data]);
@@ -908,8 +909,8 @@ fn run_read_only(dir: &str, args: &[&str]) -> Option<String> {
 async fn recover_salvages_intact_data_and_reports_losses() {
     let scratch = Scratch::new();
     let (old, whole, part) = (scratch.path("old"), scratch.path("whole"), scratch.path("part"));
-    let member = Member::start(KELSON, &old, None).await;
-    let client = member.client().await;
+    let mut member = Member::on_data_dir(KELSON, &old).started().await;
+    let client = member.connect().await;
     client.fill().await;
     let before = client.see().await;
     client.goes_on_behind(before.revision).await;
@@ -918,17 +919,17 @@ async fn recover_salvages_intact_data_and_reports_losses() {
         client.put(&format!("/behind/{number}"), &[b'2'; 1000], 0).await;
     }
     let after = client.see().await;
-    member.stop();
+    member.stop().await;
     // On a busy machine, shutdown may time out before the manifest is complete, so retry.
     let newest = format!("revision {},", after.revision);
     for _ in 0..10 {
         if String::from_utf8_lossy(&run(KELSON, &["verify", &old]).stdout).contains(&newest) {
             break;
         }
-        Member::start(KELSON, &old, None).await.stop();
+        Member::on_data_dir(KELSON, &old).started().await.stop().await;
     }
     assert!(damage(&format!("{old}/member/log"), b"/marked/", b"/MARKED/") > 0);
-    let refused = no_start(KELSON, &old, &[]);
+    let refused = no_start(KELSON, &old, &[]).await;
     assert!(refused.contains("kelson recover"), "{refused}");
 
     // The data files still have the entry that is corrupt in the WAL.
@@ -941,15 +942,15 @@ async fn recover_salvages_intact_data_and_reports_losses() {
         Some(again) => assert_eq!(again, said.replace(&whole, &beside)),
         None => println!("left out: nothing can be mounted read-only here"),
     }
-    let member = Member::start(KELSON, &whole, None).await;
-    assert_eq!(member.client().await.see().await, after);
-    member.stop();
+    let mut member = Member::on_data_dir(KELSON, &whole).started().await;
+    assert_eq!(member.connect().await.see().await, after);
+    member.stop().await;
 
     fs::remove_dir_all(Path::new(&old).join("member/state/data")).unwrap();
     let said = text(KELSON, &["recover", &old, "--data-dir", &part]);
     assert!(said.contains(&format!("LOST: every revision from {marked} on")), "{said}");
-    let member = Member::start(KELSON, &part, None).await;
-    assert_eq!(member.client().await.put("/again", b"", 0).await, marked);
+    let member = Member::on_data_dir(KELSON, &part).started().await;
+    assert_eq!(member.connect().await.put("/again", b"", 0).await, marked);
 }
 
 /// Migrates from kelson back to etcd while the migrate process, the target and the source are
@@ -961,26 +962,31 @@ async fn migration_to_etcd_preserves_revisions() {
     let (ours, theirs, file) = (scratch.path("ours"), scratch.path("theirs"), scratch.path("s.db"));
     let (ours_at, theirs_at) = (free_url(), free_url());
     // Use URLs that are stable across restarts.
-    let start_ours = || Member::start_with(KELSON, &ours, None, Some(&ours_at), &[]);
+    let start_ours = || Member::on_data_dir(KELSON, &ours).with_second_client_url(&ours_at).started();
     let source = start_ours().await;
-    let client = source.client().await;
+    let client = source.connect().await;
     client.fill().await;
     client.goes_on_behind(client.see().await.revision).await;
-    let grant = async |client: &Client, id, ttl| {
+    let grant = async |client: &StoreClient, id, ttl| {
         client.lease().lease_grant(pb::LeaseGrantRequest { ttl, id }).await.unwrap();
     };
     grant(&client, 101, 900).await;
     grant(&client, 102, 900).await;
     client.put("/leased/again", b"1", 101).await;
-    text(KELSON, &["snapshot", "save", &file, "--endpoints", &source.url]);
+    text(KELSON, &["snapshot", "save", &file, "--endpoints", &source.client_url]);
     let peer = free_url();
     let who = ["--initial-advertise-peer-urls", &peer, "--initial-cluster", &format!("default={peer}")];
     text(peers.join("etcdutl"), &[&["snapshot", "restore", &file, "--data-dir", &theirs][..], &who].concat());
-    let start_theirs = || Member::start_with(peers.join("etcd"), &theirs, Some(&peer), Some(&theirs_at), &[]);
+    let start_theirs = || {
+        Member::on_data_dir(peers.join("etcd"), &theirs)
+            .with_peer_url(&peer)
+            .with_second_client_url(&theirs_at)
+            .started()
+    };
     let target = start_theirs().await;
 
     let args = ["--from", &ours_at, "--to", &theirs_at];
-    let write = async |client: &Client, round: &str| {
+    let write = async |client: &StoreClient, round: &str| {
         for number in 0..50 {
             client.put(&format!("/{round}/{number:02}"), b"back", 0).await;
         }
@@ -1004,13 +1010,13 @@ async fn migration_to_etcd_preserves_revisions() {
     let target = start_theirs().await;
     drop((client, source));
     let source = start_ours().await;
-    let last = write(&source.client().await, "again").await;
-    crate::common::until("it goes on when all are back", || async {
-        target.client().await.all_at(0).await.unwrap().header.unwrap().revision == last
+    let last = write(&source.connect().await, "again").await;
+    wait::until("it goes on when all are back", || async {
+        target.connect().await.all_at(0).await.unwrap().header.unwrap().revision == last
     })
     .await;
     drop(follower);
-    let client = source.client().await;
+    let client = source.connect().await;
     // Reuse the lease IDs with a different TTL.
     for id in [101, 102] {
         client.lease().lease_revoke(pb::LeaseRevokeRequest { id }).await.unwrap();
@@ -1023,14 +1029,14 @@ async fn migration_to_etcd_preserves_revisions() {
     assert!(said.contains(&format!("revision {last},")), "{said}");
     for id in [78, 101, 102] {
         let asked = pb::LeaseTimeToLiveRequest { id, keys: false };
-        let lease = target.client().await.lease().lease_time_to_live(asked).await.unwrap().into_inner();
+        let lease = target.connect().await.lease().lease_time_to_live(asked).await.unwrap().into_inner();
         assert_eq!(lease.granted_ttl, 300, "{id}");
     }
     let (here, there) =
-        (source.client().await.all_at(0).await.unwrap(), target.client().await.all_at(0).await.unwrap());
+        (source.connect().await.all_at(0).await.unwrap(), target.connect().await.all_at(0).await.unwrap());
     assert_eq!((here.kvs, last), (there.kvs, there.header.unwrap().revision));
 
-    target.client().await.put("/mine", b"", 0).await;
+    target.connect().await.put("/mine", b"", 0).await;
     let refused = refusal(&[&["migrate"][..], &args].concat());
     assert!(refused.contains("allow no other writes"), "{refused}");
 }
@@ -1041,26 +1047,26 @@ async fn migration_to_etcd_preserves_revisions() {
 async fn migration_to_running_cluster_keeps_acknowledged_writes() {
     for program in followed() {
         let (scratch, peer_urls) = (Scratch::new(), [free_url(), free_url(), free_url()]);
-        let source = Member::start(&program, &scratch.path("old"), None).await;
-        let client = source.client().await;
+        let source = Member::on_data_dir(&program, scratch.path("old")).started().await;
+        let client = source.connect().await;
         client.fill().await;
         client.goes_on_behind(client.see().await.revision).await;
         let members = restored_three(&source, &scratch, &peer_urls).await;
-        let args = ["--from", &source.url, "--to", &members[1].url];
+        let args = ["--from", &source.client_url, "--to", &members[1].client_url];
         for round in 0..3 {
             let _follower = Follower::start(&args);
             let puts = (0..LAST_PUTS).map(|number| format!("/while/{}", number % 7)).collect::<Vec<_>>();
             futures_util::future::join_all(puts.iter().map(|key| client.put(key, b"again", round % 2 * LEASE))).await;
             client.delete("/while/2", "/while/5").await;
         }
-        let writer = tokio::spawn(write_until_refused(source.client().await));
+        let writer = tokio::spawn(write_until_refused(source.connect().await));
         let finish = [&["migrate"][..], &args, &["--finish", "--fence", "--user", "root:secret"]].concat();
         let said = text(KELSON, &finish);
         assert!(said.contains("with the same hash") && said.contains("--unfreeze"), "{said}");
         assert_eq!(text(KELSON, &finish), said, "whoever was killed behind the fence may ask again");
         let last = format!("/fenced/{}", writer.await.unwrap());
-        text(KELSON, &["migrate", "--from", &source.url, "--unfreeze", "--user", "root:secret"]);
-        let there = members[2].client().await.all_at(0).await.unwrap().kvs;
+        text(KELSON, &["migrate", "--from", &source.client_url, "--unfreeze", "--user", "root:secret"]);
+        let there = members[2].connect().await.all_at(0).await.unwrap().kvs;
         assert!(there.iter().any(|record| record.key() == last.as_bytes()));
         assert_eq!(there, client.all_at(0).await.unwrap().kvs);
 
@@ -1073,7 +1079,7 @@ async fn migration_to_running_cluster_keeps_acknowledged_writes() {
 /// Starts three members that are restored from a snapshot of `source`.
 async fn restored_three(source: &Member, scratch: &Scratch, peer_urls: &[String; 3]) -> Vec<Member> {
     let (file, cluster) = (scratch.path("s.db"), initial_cluster(peer_urls));
-    text(KELSON, &["snapshot", "save", &file, "--endpoints", &source.url]);
+    text(KELSON, &["snapshot", "save", &file, "--endpoints", &source.client_url]);
     for (name, url) in NAMES.into_iter().zip(peer_urls) {
         let (data, who) = (scratch.path(name), ["--name", name, "--initial-advertise-peer-urls", url]);
         let restore = ["snapshot", "restore", &file, "--data-dir", &data, "--initial-cluster", &cluster];
@@ -1088,27 +1094,30 @@ async fn restored_three(source: &Member, scratch: &Scratch, peer_urls: &[String;
 async fn auth_enabled_after_snapshot_is_not_mistaken_for_fence() {
     let scratch = Scratch::new();
     let (file, running, standing) = (scratch.path("s.db"), scratch.path("running"), scratch.path("standing"));
-    let source = Member::start(KELSON, &scratch.path("old"), None).await;
-    source.client().await.put("/a", b"1", 0).await;
-    text(KELSON, &["snapshot", "save", &file, "--endpoints", &source.url]);
+    let source = Member::on_data_dir(KELSON, scratch.path("old")).started().await;
+    source.connect().await.put("/a", b"1", 0).await;
+    text(KELSON, &["snapshot", "save", &file, "--endpoints", &source.client_url]);
     text(KELSON, &["snapshot", "restore", &file, "--data-dir", &running]);
-    let target = Member::start(KELSON, &running, None).await;
-    drop(Follower::start(&["--from", &source.url, "--data-dir", &standing]));
+    let target = Member::on_data_dir(KELSON, &running).started().await;
+    drop(Follower::start(&["--from", &source.client_url, "--data-dir", &standing]));
     for words in ["user add root:secret", "user add alice:hers", "user grant-role root root", "auth enable"] {
-        text(KELSON, &["ctl", "--endpoints", &source.url].into_iter().chain(words.split(' ')).collect::<Vec<_>>());
+        text(
+            KELSON,
+            &["ctl", "--endpoints", &source.client_url].into_iter().chain(words.split(' ')).collect::<Vec<_>>(),
+        );
     }
-    let finish = ["migrate", "--from", &source.url, "--finish", "--fence", "--user", "root:secret"];
-    let refused = refusal(&[&finish[..], &["--to", &target.url]].concat());
+    let finish = ["migrate", "--from", &source.client_url, "--finish", "--fence", "--user", "root:secret"];
+    let refused = refusal(&[&finish[..], &["--to", &target.client_url]].concat());
     assert!(refused.contains("user alice exists only on the source"), "{refused}");
-    let put = ["ctl", "--endpoints", &source.url, "--user", "root:secret", "put", "/a", "2"];
+    let put = ["ctl", "--endpoints", &source.client_url, "--user", "root:secret", "put", "/a", "2"];
     text(KELSON, &put);
 
     // A directory takes a new snapshot. The freeze stops the users, and lifting it keeps them.
     text(KELSON, &[&finish[..], &["--data-dir", &standing]].concat());
     assert!(refusal(&put).contains("corrupt cluster"));
-    text(KELSON, &["migrate", "--from", &source.url, "--unfreeze", "--user", "root:secret"]);
+    text(KELSON, &["migrate", "--from", &source.client_url, "--unfreeze", "--user", "root:secret"]);
     text(KELSON, &put);
-    for member in [source, Member::start(KELSON, &standing, None).await] {
-        assert!(member.client().await.all_at(0).await.unwrap_err().message().contains("user name is empty"));
+    for member in [source, Member::on_data_dir(KELSON, &standing).started().await] {
+        assert!(member.connect().await.all_at(0).await.unwrap_err().message().contains("user name is empty"));
     }
 }

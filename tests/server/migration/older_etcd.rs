@@ -8,8 +8,8 @@ use std::process::Command;
 use kelson::Config;
 use serde_json::Value;
 
-use crate::common::*;
-use crate::gateway::ask;
+use crate::api::gateway::ask;
+use crate::helpers::test_server::TestServer;
 
 /// Fields excluded from the comparison. They vary between runs (lease TTLs restart, for example),
 /// and older releases duplicate the message in `error`.
@@ -38,7 +38,7 @@ async fn take_over(name: &str) {
     // A restored directory that etcd never started is imported without the flag.
     let migrate_from_etcd = !name.ends_with("restored");
     let config = Config { data_dir: Some(data.path().to_owned()), migrate_from_etcd, ..Config::for_test() };
-    let member = Member::start_with(config).await;
+    let member = TestServer::start_with(config).await;
     let (mut token, mut told) = (String::new(), String::new());
     for line in std::fs::read_to_string(format!("{fixture}.jsonl")).unwrap().lines() {
         let mut line: Value = serde_json::from_str(line).unwrap();

@@ -4,9 +4,15 @@
 use std::path::Path;
 
 use serde_json::Value;
+use test_support::command::{run, text};
+use test_support::etcd::peers;
+use test_support::member::Member;
+use test_support::port::free_url;
+use test_support::scratch::Scratch;
 
-use crate::port::free_url;
-use crate::stores::{KELSON, LEASE, Member, Scratch, peers, run, text};
+use crate::helpers::KELSON;
+use crate::helpers::clients::Connect;
+use crate::helpers::dataset::LEASE;
 
 const ROOT: &str = "root:secret";
 /// Credentials of a user who may write only under `/first/`.
@@ -32,7 +38,7 @@ struct Held {
 
 impl Etcdctl<'_> {
     fn root(&self, args: &[&str]) -> String {
-        text(self.peers.join("etcdctl"), &[&["--endpoints", &self.member.url, "--user", ROOT], args].concat())
+        text(self.peers.join("etcdctl"), &[&["--endpoints", &self.member.client_url, "--user", ROOT], args].concat())
     }
 
     fn json(&self, args: &[&str]) -> Value {
@@ -40,7 +46,7 @@ impl Etcdctl<'_> {
     }
 
     fn may(&self, args: &[&str]) -> bool {
-        run(self.peers.join("etcdctl"), &[&["--endpoints", &self.member.url], args].concat()).status.success()
+        run(self.peers.join("etcdctl"), &[&["--endpoints", &self.member.client_url], args].concat()).status.success()
     }
 
     /// Adds a user, a role and a lease, and writes a leased key as that user. Also overwrites one
@@ -91,13 +97,17 @@ async fn etcd_kelson_round_trip_preserves_all_state() {
     let [first, back, file, last] = ["first", "back", "s.db", "last"].map(|name| scratch.path(name));
     // Use cheap password hashes, because every etcdctl call authenticates.
     let start = async |program: &Path, dir: &str, more: &[&str]| {
-        Member::start_with(program, dir, Some(&peer), None, &[more, &["--bcrypt-cost=4"]].concat()).await
+        Member::on_data_dir(program, dir)
+            .with_peer_url(&peer)
+            .with_flags(&[more, &["--bcrypt-cost=4"]].concat())
+            .started()
+            .await
     };
     let (etcd, kelson) = (peers.join("etcd"), Path::new(KELSON));
     let who = ["--initial-advertise-peer-urls", &peer];
 
     let member = start(&etcd, &first, &[]).await;
-    let client = member.client().await;
+    let client = member.connect().await;
     client.fill().await;
     client.goes_on_behind(client.see().await.revision).await;
     client.delete("/after", "").await;

@@ -4,9 +4,6 @@
 //! prints how to get them and passes.
 
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
-use std::thread::sleep;
-use std::time::Duration;
 
 use kelson::internal::storage::backend::RevisionKey;
 use kelson::internal::storage::etcd_snapshot::{
@@ -14,9 +11,10 @@ use kelson::internal::storage::etcd_snapshot::{
 };
 use kelson::proto::leasepb::Lease;
 use kelson::proto::{Put, Record};
+use test_support::command::text;
+use test_support::etcd::peers;
 
-use crate::port::free_url;
-use crate::stores::{peers, run, text};
+use crate::helpers::dataset::restored_etcd;
 
 const KEYS: i64 = 2000;
 const LEASE: i64 = 0x1234;
@@ -24,21 +22,9 @@ const LEASE_TTL: i64 = 600;
 /// Revision of the last record. The puts start at revision 2 and are followed by one delete.
 const LAST: i64 = KEYS + 2;
 const BIG_BYTES: usize = 300_000;
-/// Number of readiness checks, 100 ms apart.
-const START_ATTEMPTS: u32 = 600;
 
 fn json(program: &Path, args: &[&str]) -> serde_json::Value {
     serde_json::from_str(&text(program, args)).unwrap()
-}
-
-/// An etcd process, killed on drop.
-struct Etcd(Child);
-
-impl Drop for Etcd {
-    fn drop(&mut self) {
-        self.0.kill().expect("it is our child");
-        self.0.wait().expect("it is our child");
-    }
 }
 
 fn key(main: i64) -> String {
@@ -89,8 +75,8 @@ fn write_ours(path: &Path) {
     writer.finish().unwrap();
 }
 
-#[test]
-fn snapshot_round_trips_through_etcd() {
+#[tokio::test]
+async fn snapshot_round_trips_through_etcd() {
     let Some(peers) = peers() else { return };
     let (etcdctl, etcdutl) = (peers.join("etcdctl"), peers.join("etcdutl"));
     let dir = tempfile::tempdir().unwrap();
@@ -103,29 +89,12 @@ fn snapshot_round_trips_through_etcd() {
     assert_eq!(status["totalKey"], KEYS - 1, "keys that live");
     assert_eq!(status["version"], STORAGE_VERSION);
 
-    let (client, peer) = (free_url(), free_url());
-    let cluster = format!("default={peer}");
-    let member = ["--initial-cluster", &cluster, "--initial-advertise-peer-urls", &peer];
-    text(&etcdutl, &[&["snapshot", "restore", &ours, "--data-dir", &data][..], &member[..]].concat());
-    let etcd = Command::new(peers.join("etcd"))
-        .args(["--data-dir", &data, "--listen-client-urls", &client, "--advertise-client-urls", &client])
-        .args(["--listen-peer-urls", &peer, "--log-level", "error"])
-        .args(member)
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn();
-    let _etcd = Etcd(etcd.unwrap());
+    let etcd = restored_etcd(&peers, &ours, &data, &[]).await;
     let with_endpoint = |args: &[&str]| {
-        let mut all = vec!["--endpoints", &client];
+        let mut all = vec!["--endpoints", &etcd.client_url];
         all.extend_from_slice(args);
         text(&etcdctl, &all)
     };
-    for _ in 0..START_ATTEMPTS {
-        if run(&etcdctl, &["--endpoints", &client, "endpoint", "health"]).status.success() {
-            break;
-        }
-        sleep(Duration::from_millis(100));
-    }
 
     let all = with_endpoint(&["get", "/registry/", "--prefix", "--keys-only", "-w", "json"]);
     let all: serde_json::Value = serde_json::from_str(&all).unwrap();

@@ -2,7 +2,14 @@
 
 use std::path::Path;
 
-use crate::stores::{KELSON, Member, Scratch, peers, refusal, restored_etcd, run, text};
+use test_support::command::{run, text};
+use test_support::etcd::peers;
+use test_support::member::Member;
+use test_support::scratch::Scratch;
+
+use crate::helpers::KELSON;
+use crate::helpers::dataset::restored_etcd;
+use crate::helpers::processes::refusal;
 
 const FAST_HASHES: &[&str] = &["--bcrypt-cost=4"];
 const LOGIN: [&str; 3] = ["--user=root:secret", "--dial-timeout=1m", "--command-timeout=1m"];
@@ -19,21 +26,22 @@ impl Pair {
     async fn start(commands: &[&str], etcd: Option<&Path>) -> Self {
         let scratch = Scratch::new();
         let (file, restored) = (scratch.path("s.db"), scratch.path("target"));
-        let source = Member::start_with(KELSON, &scratch.path("source"), None, None, FAST_HASHES).await;
+        let source = Member::on_data_dir(KELSON, scratch.path("source")).with_flags(FAST_HASHES).started().await;
         ctl(&source, commands);
-        text(KELSON, &[&["snapshot", "save", &file, "--endpoints", &source.url][..], &LOGIN].concat());
+        text(KELSON, &[&["snapshot", "save", &file, "--endpoints", &source.client_url][..], &LOGIN].concat());
         let target = match etcd {
             Some(peers) => restored_etcd(peers, &file, &restored, &[]).await,
             None => {
                 text(KELSON, &["snapshot", "restore", &file, "--data-dir", &restored]);
-                Member::start_with(KELSON, &restored, None, None, FAST_HASHES).await
+                Member::on_data_dir(KELSON, &restored).with_flags(FAST_HASHES).started().await
             }
         };
         Self { source, target, _scratch: scratch }
     }
 
     fn finish<'a>(&'a self, more: &[&'a str]) -> Vec<&'a str> {
-        [&["migrate", "--from", &self.source.url, "--to", &self.target.url, "--finish"][..], &LOGIN, more].concat()
+        [&["migrate", "--from", &self.source.client_url, "--to", &self.target.client_url, "--finish"][..], &LOGIN, more]
+            .concat()
     }
 
     #[track_caller]
@@ -51,12 +59,13 @@ impl Pair {
 fn ctl(member: &Member, commands: &[&str]) {
     for command in commands {
         let words: Vec<_> = command.split(' ').collect();
-        text(KELSON, &[&["ctl", "--endpoints", &member.url][..], &LOGIN, &words].concat());
+        text(KELSON, &[&["ctl", "--endpoints", &member.client_url][..], &LOGIN, &words].concat());
     }
 }
 
 fn can_log_in(member: &Member, user: &str) -> bool {
-    let args = [&["ctl", "--endpoints", &member.url, "--user", user][..], &LOGIN[1..], &["user", "get", "alice"]];
+    let args =
+        [&["ctl", "--endpoints", &member.client_url, "--user", user][..], &LOGIN[1..], &["user", "get", "alice"]];
     run(KELSON, &args.concat()).status.success()
 }
 

@@ -4,9 +4,12 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 
-use crate::common::{PATIENCE, until};
-use crate::processes::Member;
-use crate::ui::page;
+use test_support::member::Member;
+use test_support::wait::{PATIENCE, until};
+
+use crate::helpers::KELSON;
+use crate::helpers::clients::Connect;
+use crate::operations::status_page::page;
 
 /// Starts `member` with a full socket as its stderr, and returns the reading end.
 fn start_blocked(member: &mut Member) -> UnixStream {
@@ -27,7 +30,7 @@ async fn member_serves_while_its_log_is_blocked_and_writes_the_lines_later() {
     let directory = tempfile::tempdir().unwrap();
     // `Member::ready` reads this file, so the blocked output must not delay it.
     let outputs = format!("--log-outputs=stderr,{}", directory.path().join("a.log").display());
-    let mut member = Member::new(directory.path(), "a").with(&[outputs]);
+    let mut member = Member::new(KELSON, directory.path(), "a").with_flags(&[outputs]);
     let reader = start_blocked(&mut member);
     member.ready().await;
     member.client().put("k", "v").await;
@@ -49,7 +52,7 @@ async fn member_serves_while_its_log_is_blocked_and_writes_the_lines_later() {
 async fn failed_start_exits_while_its_log_is_blocked() {
     let directory = tempfile::tempdir().unwrap();
     let outputs = format!("--log-outputs=stderr,{}", directory.path().join("a.log").display());
-    let mut member = Member::new(directory.path(), "a").with(&[outputs]);
+    let mut member = Member::new(KELSON, directory.path(), "a").with_flags(&[outputs]);
     std::fs::write(&member.data, "not a directory").unwrap();
     let _unread = start_blocked(&mut member);
     let (code, log) = member.ended().await;

@@ -7,20 +7,21 @@ use kelson::config::ClusterState;
 use kelson::internal::base::member_scope::standalone;
 use kelson::proto::etcdserverpb as pb;
 use kelson::{Config, Server};
+use test_support::wait::{until, until_stalled};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request};
 
-use crate::common::members::*;
-use crate::common::*;
-use crate::progress::until_stalled;
+use crate::helpers::embedded_cluster::*;
+use crate::helpers::grpc::{Duplex, bytes, delete, delete_op, get_op, op, put, put_op, range, refusal, refused, then};
+use crate::helpers::test_server::TestServer;
 
 /// Scraped sample values, keyed by series: `name{label="value",…}`.
 struct Scrape(BTreeMap<String, f64>);
 
 impl Scrape {
-    async fn of(member: &Member) -> Self {
+    async fn of(member: &TestServer) -> Self {
         Self::at(&member.endpoint).await
     }
 
@@ -98,10 +99,10 @@ const NEEDED: [&str; 47] = [
     "process_start_time_seconds",
 ];
 
-async fn on_disk() -> (tempfile::TempDir, Member) {
+async fn on_disk() -> (tempfile::TempDir, TestServer) {
     let dir = tempfile::tempdir().unwrap();
     let config = Config { data_dir: Some(dir.path().join("m")), ..Config::for_test() };
-    let member = standalone(Member::start_with(config)).await;
+    let member = standalone(TestServer::start_with(config)).await;
     (dir, member)
 }
 
@@ -129,7 +130,7 @@ async fn exports_all_metrics_used_by_dashboards() {
 
 #[tokio::test]
 async fn kv_and_lease_counters_match_etcd() {
-    let member = Member::start_with(Config::for_test()).await;
+    let member = TestServer::start_with(Config::for_test()).await;
     member.put("a", "1").await;
     member.put("a", "22").await;
     let no_lease = pb::PutRequest { lease: 7, ..put("b", "") };
@@ -236,7 +237,7 @@ async fn watch_and_maintenance_operations_are_counted() {
 
 #[tokio::test]
 async fn client_requests_and_bytes_are_counted() {
-    let member = Member::start_with(Config::for_test()).await;
+    let member = TestServer::start_with(Config::for_test()).await;
     let named = |version: &[u8]| {
         let mut request = Request::new(put("k", &"v".repeat(10_000)));
         request.metadata_mut().insert("client-api-version", MetadataValue::try_from(version).unwrap());
@@ -316,7 +317,7 @@ async fn stream_messages_are_counted_individually() {
 
 #[tokio::test]
 async fn db_size_metrics_match_status() {
-    let member = Member::start_with(Config::for_test()).await;
+    let member = TestServer::start_with(Config::for_test()).await;
     for n in 0..20 {
         member.put(&format!("k{}", n % 10), &"v".repeat(1000)).await;
     }
@@ -335,7 +336,7 @@ async fn size_in_use_reaches_quota_and_drops_after_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = Some(dir.path().join("m"));
     let config = Config { data_dir, quota_backend_bytes: Some(QUOTA), ..Config::for_test() };
-    let member = Member::start_with(config).await;
+    let member = TestServer::start_with(config).await;
     let used = async || {
         let scrape = Scrape::of(&member).await;
         let bytes = ["etcd_mvcc_db_total_size_in_bytes", "etcd_mvcc_db_total_size_in_use_in_bytes"];
@@ -371,7 +372,7 @@ async fn files_are_measured_and_shrink_after_compaction() {
     const VALUES: usize = 20;
     let dir = tempfile::tempdir().unwrap();
     let config = Config { data_dir: Some(dir.path().join("m")), ..Config::for_test() };
-    let member = standalone(Member::start_with(config)).await;
+    let member = standalone(TestServer::start_with(config)).await;
     for key in 0..VALUES {
         // Use incompressible values.
         let mut value = vec![0; VALUE_BYTES];
@@ -466,7 +467,7 @@ async fn disk_usage_metrics_match_du() {
 #[tokio::test]
 async fn slow_apply_is_counted() {
     let config = Config { warning_apply_duration: std::time::Duration::ZERO, ..Config::for_test() };
-    let member = Member::start_with(config).await;
+    let member = TestServer::start_with(config).await;
     member.put("k", "v").await;
     assert!(Scrape::of(&member).await.get("etcd_server_slow_apply_total") >= 1.0);
 }
@@ -602,7 +603,7 @@ async fn learner_promotions_are_counted_on_the_leader() {
 
 #[tokio::test]
 async fn prefix_metrics_are_exported_unless_auth_is_enabled() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     for key in ["/registry/pods/a/1", "/registry/pods/a/1", "/registry/pods/b/2", "/registry/leases/c"] {
         member.put(key, "value").await;
     }

@@ -1,10 +1,10 @@
 //! A short run of the operator nemesis. `jepsen operator` runs the full version.
 
 use kelson::internal::base::tunable::test_size;
+use test_support::operator::report::Report;
+use test_support::operator::{self, Action, Options};
 
-use crate::operator::report::Report;
-use crate::operator::{self, Action, Options};
-use crate::stores::KELSON;
+use crate::helpers::KELSON;
 
 /// Runs one sequence per action. Consecutive seeds start their sequences with consecutive actions.
 fn run_each(members: usize, actions: &[Action], length: usize) {

@@ -5,32 +5,14 @@ use std::net::TcpStream;
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{Pid, Signal, kill_process};
+use test_support::command::Running;
 
-const KELSON: &str = env!("CARGO_BIN_EXE_kelson");
-
-/// A child process that is killed on drop, so that a failed test does not leak it.
-pub struct Running(Child);
-
-impl Running {
-    /// Returns true if the process has exited.
-    pub fn is_over(&mut self) -> bool {
-        self.0.try_wait().expect("a child can be asked").is_some()
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        // In most tests the process has already exited.
-        if self.0.kill().is_ok() {
-            self.0.wait().expect("a child can be waited for");
-        }
-    }
-}
+use crate::helpers::KELSON;
 
 /// Spawns `command` and returns the process and its stdout.
 pub fn start(command: &mut Command) -> (Running, BufReader<impl Read + use<>>) {
@@ -434,7 +416,7 @@ fn python_package_tests_pass() {
 
 #[test]
 fn systemd_unit_passes_verification() {
-    let unit = include_str!("../../deploy/kelson.service").replace("/usr/local/bin/kelson", KELSON);
+    let unit = include_str!("../../../deploy/kelson.service").replace("/usr/local/bin/kelson", KELSON);
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("kelson.service");
     std::fs::write(&file, unit).unwrap();

@@ -15,6 +15,12 @@ use pb::maintenance_client::MaintenanceClient;
 use pb::watch_client::WatchClient;
 use rustix::process::Signal;
 use serde_json::{Value, json};
+use test_support::authority::Authority;
+use test_support::member::{Member, initial_cluster, start_all};
+use test_support::port::free_port;
+use test_support::route::Route;
+use test_support::skip;
+use test_support::wait::until;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::mpsc;
@@ -22,12 +28,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Endpoint;
 use traces::trace_service_server::{TraceService, TraceServiceServer};
 
-use crate::authority::Authority;
-use crate::clients::{Client, Route};
-use crate::common::{put, put_op, range, then, until};
-use crate::members::metric;
-use crate::processes::{KELSON, Member, initial_cluster, start_three};
-use crate::{common, processes};
+use crate::cluster::multi_process::metric;
+use crate::helpers::KELSON;
+use crate::helpers::clients::{Client, Connect};
+use crate::helpers::grpc::{self, put, put_op, range, then};
+use crate::helpers::processes::start_three;
+use crate::helpers::test_server::TestServer;
 
 /// Parses a log with one JSON object per line.
 fn lines(log: &str) -> Vec<Value> {
@@ -43,8 +49,8 @@ fn line<'a>(lines: &'a [Value], text: &str) -> &'a Value {
 #[tokio::test]
 async fn startup_and_shutdown_log_etcd_lines() {
     let directory = tempfile::tempdir().unwrap();
-    let mut member = Member::new(directory.path(), "m")
-        .with(&["--snapshot-catchup-entries=1000".to_owned(), "--bootstrap-defrag-threshold-megabytes=2".to_owned()]);
+    let mut member = Member::new(KELSON, directory.path(), "m")
+        .with_flags(&["--snapshot-catchup-entries=1000", "--bootstrap-defrag-threshold-megabytes=2"]);
     member.start(&initial_cluster([&member]), "new");
     until("it to serve", async || member.log().contains("serving client traffic")).await;
     member.stop().await;
@@ -98,7 +104,7 @@ const IN_CLEAR: &str = "peer traffic does not use TLS";
 async fn exposed_plaintext_peer_url_warns_once_with_tls_flags() {
     let directory = tempfile::tempdir().unwrap();
     let open = "http://0.0.0.0:0";
-    let mut member = Member::new(directory.path(), "m").with(&[format!("--listen-peer-urls={open}")]);
+    let mut member = Member::new(KELSON, directory.path(), "m").with_flags(&[format!("--listen-peer-urls={open}")]);
     member.start("", "new");
     member.ready().await;
     member.stop().await;
@@ -143,7 +149,7 @@ async fn healthy_cluster_logs_no_errors() {
 fn logs_json_to_terminal_when_invoked_as_etcd() {
     // `script` runs the binary under a pseudo-terminal.
     if Command::new("script").arg("--version").stdout(Stdio::null()).status().is_err() {
-        return processes::skip("no `script` here");
+        return skip("no `script` here");
     }
     let directory = tempfile::tempdir().unwrap();
     for (name, is_json) in [("etcd", true), ("kelson", false)] {
@@ -166,7 +172,7 @@ fn logs_json_to_terminal_when_invoked_as_etcd() {
 async fn slow_requests_are_logged_without_values() {
     let directory = tempfile::tempdir().unwrap();
     let flags = ["--warning-unary-request-duration=1ns", "--warning-apply-duration=1ns"].map(str::to_owned);
-    let mut member = Member::new(directory.path(), "m").with(&flags);
+    let mut member = Member::new(KELSON, directory.path(), "m").with_flags(&flags);
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     // The warning is rate-limited to one per second across all clients.
@@ -209,17 +215,17 @@ async fn peers_clients_and_metrics_work_over_unix_sockets() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
     let path = |name: &str| root.join(name).display().to_string();
-    let mut members: Vec<_> = ["a", "b"].map(|name| Member::new(root, name)).into();
+    let mut members: Vec<_> = ["a", "b"].map(|name| Member::new(KELSON, root, name)).into();
     for member in &mut members {
         // Keep the TCP URL for the harness and add a Unix socket.
         let name = member.name.clone();
         member.peer_url = format!("unix://{}", path(&format!("{name}.peer")));
         let urls = format!("{},unix://{}", member.client_url, path(&format!("{name}.client")));
         let metrics = format!("--listen-metrics-urls=unix://{}", path(&format!("{name}.metrics")));
-        *member = std::mem::replace(member, Member::new(root, "gone"))
-            .with(&[format!("--listen-client-urls={urls}"), metrics]);
+        *member = std::mem::replace(member, Member::new(KELSON, root, "gone"))
+            .with_flags(&[format!("--listen-client-urls={urls}"), metrics]);
     }
-    processes::start_all(&mut members).await;
+    start_all(&mut members).await;
     let socket = path("b.client");
     let connector = tower::service_fn(move |_| {
         let socket = socket.clone();
@@ -245,14 +251,14 @@ async fn one_port_serves_both_tls_and_plaintext() {
     let directory = tempfile::tempdir().unwrap();
     let authority = Authority::new("ours");
     let (cert, key) = authority.issue("member", &["127.0.0.1"]).write(directory.path(), "server");
-    let mut member = Member::new(directory.path(), "m");
+    let mut member = Member::new(KELSON, directory.path(), "m");
     let address = member.client_url.strip_prefix("http://").unwrap().to_owned();
     let flags = [
         format!("--listen-client-urls=HTTP://{address}/,https://{address}"),
         format!("--cert-file={}", cert.display()),
         format!("--key-file={}", key.display()),
     ];
-    member = member.with(&flags);
+    member = member.with_flags(&flags);
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     member.client().kv(0).put(put("k", "v")).await.unwrap();
@@ -275,16 +281,16 @@ async fn one_port_serves_both_tls_and_plaintext() {
 #[tokio::test]
 async fn socket_reuse_port_allows_sharing_a_port() {
     let directory = tempfile::tempdir().unwrap();
-    let mut first = Member::new(directory.path(), "a").with(&["--socket-reuse-port".to_owned()]);
+    let mut first = Member::new(KELSON, directory.path(), "a").with_flags(&["--socket-reuse-port"]);
     first.start(&initial_cluster([&first]), "new");
     first.ready().await;
     let address = first.client_url.clone();
-    let mut second = Member::new(directory.path(), "b");
+    let mut second = Member::new(KELSON, directory.path(), "b");
     second.client_url = address.clone();
     second.start(&initial_cluster([&second]), "new");
     let (code, log) = second.ended().await;
     assert!(code == Some(1) && log.contains("in use"), "{log}");
-    let mut third = Member::new(directory.path(), "c").with(&["--socket-reuse-port".to_owned()]);
+    let mut third = Member::new(KELSON, directory.path(), "c").with_flags(&["--socket-reuse-port"]);
     third.client_url = address;
     third.start(&initial_cluster([&third]), "new");
     until("it to serve", async || third.log().contains("ready to serve client requests")).await;
@@ -295,7 +301,7 @@ async fn socket_reuse_port_allows_sharing_a_port() {
 #[tokio::test]
 async fn hash_at_compact_revision_is_unchanged_by_compaction() {
     let directory = tempfile::tempdir().unwrap();
-    let mut member = Member::new(directory.path(), "m");
+    let mut member = Member::new(KELSON, directory.path(), "m");
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     let client = member.client();
@@ -321,7 +327,7 @@ async fn hash_at_compact_revision_is_unchanged_by_compaction() {
 async fn interrupted_compaction_resumes_after_restart() {
     let directory = tempfile::tempdir().unwrap();
     let pauses = ["--compaction-batch-limit=10", "--compaction-sleep-interval=1h"].map(str::to_owned);
-    let mut member = Member::new(directory.path(), "m").with(&pauses);
+    let mut member = Member::new(KELSON, directory.path(), "m").with_flags(&pauses);
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     for value in ["1", "2"] {
@@ -343,7 +349,7 @@ async fn interrupted_compaction_resumes_after_restart() {
     assert!(before < 100, "it pauses for an hour");
     // This commits a manifest from the middle of the compaction. After a kill, the WAL would repeat it.
     member.stop().await;
-    member = member.with(&["--compaction-sleep-interval=1ms".to_owned()]);
+    member = member.with_flags(&["--compaction-sleep-interval=1ms"]);
     member.restart();
     member.ready().await;
     until("the compaction to end", async || member.log().contains("skip storing compaction hash value")).await;
@@ -356,7 +362,7 @@ async fn interrupted_compaction_resumes_after_restart() {
 #[tokio::test]
 async fn auth_and_membership_changes_are_logged() {
     let directory = tempfile::tempdir().unwrap();
-    let mut member = Member::new(directory.path(), "m");
+    let mut member = Member::new(KELSON, directory.path(), "m");
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     let mut cluster = member.client().cluster();
@@ -471,9 +477,9 @@ async fn downgrade_lowers_cluster_version_until_cancelled() {
 async fn quota_is_also_enforced_at_apply() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
-    let small = Member::new(root, "b").with(&["--quota-backend-bytes=100000".to_owned()]);
-    let mut members = [Member::new(root, "a"), small];
-    processes::start_all(&mut members).await;
+    let small = Member::new(KELSON, root, "b").with_flags(&["--quota-backend-bytes=100000"]);
+    let mut members = [Member::new(KELSON, root, "a"), small];
+    start_all(&mut members).await;
     let client = Client::new(&[&members[0]]);
     client.kv(0).put(put("large", &"v".repeat(200_000))).await.unwrap();
     let refused =
@@ -489,12 +495,12 @@ async fn quota_is_also_enforced_at_apply() {
 async fn cluster_bootstraps_through_v3_discovery() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
-    let mut service = Member::new(root, "service");
+    let mut service = Member::new(KELSON, root, "service");
     service.start(&initial_cluster([&service]), "new");
     service.ready().await;
     service.client().kv(0).put(put("/_etcd/registry/token/_config/size", "2")).await.unwrap();
     let flags = ["--discovery-token=token".to_owned(), format!("--discovery-endpoints={}", service.client_url)];
-    let mut members: Vec<_> = ["a", "b", "c"].map(|name| Member::new(root, name).with(&flags)).into();
+    let mut members: Vec<_> = ["a", "b", "c"].map(|name| Member::new(KELSON, root, name).with_flags(&flags)).into();
     for member in &mut members[..2] {
         member.start("", "");
     }
@@ -542,7 +548,7 @@ async fn traced_call_exports_a_span() {
     });
     let distributed_tracing =
         DistributedTracing { is_on: true, address, instance_id: "m".into(), ..Default::default() };
-    let member = common::Member::start_with(Config { distributed_tracing, ..Config::for_test() }).await;
+    let member = TestServer::start_with(Config { distributed_tracing, ..Config::for_test() }).await;
     member.put("unseen", "").await;
     let mut call = tonic::Request::new(put("k", "v"));
     let parent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
@@ -559,7 +565,7 @@ async fn traced_call_exports_a_span() {
 #[tokio::test]
 async fn pprof_endpoints_exist_only_when_enabled() {
     let pages = async |enable_pprof| {
-        let member = common::Member::start_with(Config { enable_pprof, ..Config::for_test() }).await;
+        let member = TestServer::start_with(Config { enable_pprof, ..Config::for_test() }).await;
         let address = member.endpoint.strip_prefix("http://").unwrap().to_owned();
         let index = get(TcpStream::connect(&address).await.unwrap(), "/debug/pprof/").await;
         (index, get(TcpStream::connect(&address).await.unwrap(), "/debug/pprof/cmdline").await)
@@ -572,14 +578,14 @@ async fn pprof_endpoints_exist_only_when_enabled() {
 #[tokio::test]
 async fn tcp_gateway_forwards_to_a_live_endpoint() {
     let directory = tempfile::tempdir().unwrap();
-    let mut member = Member::new(directory.path(), "m");
+    let mut member = Member::new(KELSON, directory.path(), "m");
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     let etcd = directory.path().join("etcd");
     std::os::unix::fs::symlink(KELSON, &etcd).unwrap();
-    let listen = format!("127.0.0.1:{}", common::port::free_port());
+    let listen = format!("127.0.0.1:{}", free_port());
     let log = directory.path().join("gateway.log");
-    let nobody = format!("127.0.0.1:{}", common::port::free_port());
+    let nobody = format!("127.0.0.1:{}", free_port());
     let mut gateway = Command::new(&etcd)
         .args(["gateway", "start", "--listen-addr", &listen])
         .arg(format!("--endpoints={nobody},{}", member.client_url))
@@ -604,13 +610,13 @@ async fn tcp_gateway_forwards_to_a_live_endpoint() {
 #[tokio::test]
 async fn grpc_proxy_auto_syncs_endpoints() {
     let directory = tempfile::tempdir().unwrap();
-    let member = Member::new(directory.path(), "m");
-    let old = format!("http://127.0.0.1:{}", common::port::free_port());
+    let member = Member::new(KELSON, directory.path(), "m");
+    let old = format!("http://127.0.0.1:{}", free_port());
     let both = format!("--listen-client-urls={},{old}", member.client_url);
-    let mut member = member.with(&[both]);
+    let mut member = member.with_flags(&[both]);
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
-    let listen = format!("127.0.0.1:{}", common::port::free_port());
+    let listen = format!("127.0.0.1:{}", free_port());
     let log = directory.path().join("proxy.log");
     let mut proxy = Command::new(KELSON)
         .args(["grpc-proxy", "start", "--listen-addr", &listen, "--endpoints", &old])
@@ -632,10 +638,10 @@ async fn grpc_proxy_auto_syncs_endpoints() {
 #[tokio::test]
 async fn grpc_proxy_namespace_confines_clients_to_hidden_prefix() {
     let directory = tempfile::tempdir().unwrap();
-    let mut member = Member::new(directory.path(), "m");
+    let mut member = Member::new(KELSON, directory.path(), "m");
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
-    let listen = format!("127.0.0.1:{}", common::port::free_port());
+    let listen = format!("127.0.0.1:{}", free_port());
     let log = directory.path().join("proxy.log");
     let mut proxy = Command::new(KELSON)
         .args(["grpc-proxy", "start", "--namespace=team/", "--listen-addr", &listen, "--endpoints", &member.client_url])
@@ -654,7 +660,7 @@ async fn grpc_proxy_namespace_confines_clients_to_hidden_prefix() {
     let (mut client, mut whole) = (KvClient::new(channel), member.client().kv(0));
     whole.put(put("k", "theirs")).await.unwrap();
     client.put(put("k", "v")).await.unwrap();
-    let keys = |answer: tonic::Response<pb::RangeResponse>| common::keys(answer.get_ref());
+    let keys = |answer: tonic::Response<pb::RangeResponse>| grpc::keys(answer.get_ref());
     assert_eq!(keys(client.range(range("\0", "\0")).await.unwrap()), ["k"]);
     assert_eq!(keys(whole.range(range("\0", "\0")).await.unwrap()), ["k", "team/k"]);
     let events = watched.message().await.unwrap().unwrap().events;
@@ -669,12 +675,12 @@ async fn grpc_proxy_namespace_confines_clients_to_hidden_prefix() {
 #[tokio::test]
 async fn grpc_proxy_forwards_calls_and_reports_health() {
     let directory = tempfile::tempdir().unwrap();
-    let mut member = Member::new(directory.path(), "m");
+    let mut member = Member::new(KELSON, directory.path(), "m");
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     let etcd = directory.path().join("etcd");
     std::os::unix::fs::symlink(KELSON, &etcd).unwrap();
-    let listen = format!("127.0.0.1:{}", common::port::free_port());
+    let listen = format!("127.0.0.1:{}", free_port());
     let log = directory.path().join("proxy.log");
     let mut proxy = Command::new(&etcd)
         .args(["grpc-proxy", "start", "--listen-addr", &listen, "--endpoints", &member.client_url])

@@ -3,10 +3,11 @@
 use kelson::Config;
 use kelson::proto::{authpb, etcdserverpb as pb};
 use serde_json::Value;
+use test_support::port;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::common::*;
+use crate::helpers::test_server::TestServer;
 
 /// Fetches `path` and returns the lowercased response headers and the body.
 pub async fn page(endpoint: &str, path: &str) -> (String, String) {
@@ -49,7 +50,7 @@ fn needed(text: &str) -> Vec<String> {
 async fn status_page_is_self_contained_on_client_and_metrics_ports() {
     let metrics = port::free_url();
     let listen_metrics_urls = kelson::config::Url::parse_list(&metrics).unwrap();
-    let member = Member::start_with(Config { enable_ui: true, listen_metrics_urls, ..Config::for_test() }).await;
+    let member = TestServer::start_with(Config { enable_ui: true, listen_metrics_urls, ..Config::for_test() }).await;
     for endpoint in [&member.endpoint, &metrics] {
         let mut files = vec!["/ui".to_owned()];
         let mut at = 0;
@@ -74,7 +75,7 @@ async fn status_page_is_self_contained_on_client_and_metrics_ports() {
 
 #[tokio::test]
 async fn status_page_requires_enable_ui() {
-    let member = Member::start_with(Config::for_test()).await;
+    let member = TestServer::start_with(Config::for_test()).await;
     for path in
         ["/ui", "/ui/ui.js", "/ui/history", "/debug/load", "/debug/member?id=1", "/debug/events", "/debug/findings"]
     {
@@ -84,7 +85,7 @@ async fn status_page_requires_enable_ui() {
 
 #[tokio::test]
 async fn load_endpoint_reports_busiest_clients_and_slowest_calls() {
-    let member = Member::start_with(Config { enable_ui: true, ..Config::for_test() }).await;
+    let member = TestServer::start_with(Config { enable_ui: true, ..Config::for_test() }).await;
     for _ in 0..20 {
         member.put("busy/1/key", "value").await;
     }
@@ -106,7 +107,7 @@ async fn load_endpoint_reports_busiest_clients_and_slowest_calls() {
 
 /// Enables auth with users root and alice, who may read `shop/`. Passwords equal the user names.
 /// Returns both tokens.
-async fn with_users(member: &Member) -> [String; 2] {
+async fn with_users(member: &TestServer) -> [String; 2] {
     let mut auth = member.auth();
     let role = |name: &str| pb::AuthRoleAddRequest { name: name.into() };
     auth.role_add(role("shop")).await.unwrap();
@@ -128,7 +129,7 @@ async fn with_users(member: &Member) -> [String; 2] {
 
 #[tokio::test]
 async fn endpoints_with_key_names_enforce_permissions() {
-    let member = Member::start_with(Config { enable_ui: true, ..Config::for_test() }).await;
+    let member = TestServer::start_with(Config { enable_ui: true, ..Config::for_test() }).await;
     for key in ["shop/prices/1", "shop/prices/2", "secret/plans/1", "plain"] {
         member.put(key, "value").await;
     }
@@ -167,7 +168,7 @@ async fn endpoints_with_key_names_enforce_permissions() {
 #[tokio::test]
 async fn events_findings_and_rendering_need_a_login_and_settings_need_root() {
     let settings = [("unsafe-no-fsync", "true".into())].into_iter().collect();
-    let member = Member::start_with(Config { enable_ui: true, settings, ..Config::for_test() }).await;
+    let member = TestServer::start_with(Config { enable_ui: true, settings, ..Config::for_test() }).await;
     let [root, alice] = with_users(&member).await;
     for request in ["GET /debug/events", "GET /debug/findings", "POST /debug/render"] {
         assert!(send(&member.endpoint, request, "", "").await.0.starts_with("http/1.1 403"), "{request}");

@@ -2,7 +2,6 @@
 //! release served it. `tests/fixtures/record_data.py` recorded the fixtures.
 
 use std::fs;
-use std::process::Stdio;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
@@ -10,14 +9,14 @@ use kelson::internal::persist::upgrade::image_state;
 use kelson::internal::storage::data_dir::DataDir;
 use kelson::internal::storage::fs::RealDisk;
 use serde_json::Value;
+use test_support::member::Member;
+use test_support::wait::until;
 
 use super::fixture::{Fixture, RESPONSES, archive, ctl, last_revision, quarantined, without_member_list};
 use super::{RELEASES, SINCE_59016ED, assert_converted, assert_embeds, compare, recorded_file};
-use crate::common::until;
-use crate::data_files::{DATA_FILES, FROM_INDEX, INDEX};
-use crate::encryption::repair::corrupt_files;
-use crate::gateway::Http;
-use crate::stores::Member;
+use crate::api::gateway::Http;
+use crate::security::encryption::repair::corrupt_files;
+use crate::storage::data_files::{DATA_FILES, FROM_INDEX, INDEX};
 
 const RECORDS: &str = "a/member/state/records";
 const CHECKPOINT: &str = "a/member/state/checkpoint";
@@ -173,7 +172,9 @@ async fn a_member_continues_its_backup() {
             fixture.command().args(save).output().unwrap().status.success()
         })
         .await;
-        members.into_iter().for_each(Member::stop);
+        for mut member in members {
+            member.stop().await;
+        }
         fixture.run(&["backup", "verify", "--from=backups"]);
     }
 }
@@ -298,7 +299,7 @@ fn learner_id(observer: &Member, name: &str) -> Option<String> {
 /// Waits until `observer` reports the member `name` as its one reachable spare.
 async fn await_spare(observer: &Member, name: &str) {
     until(&format!("{name} is the spare"), async || {
-        let mut http = Http::to(&observer.url).await;
+        let mut http = Http::to(&observer.client_url).await;
         http.send("GET /metrics", &[], "").await;
         let head = http.head().await;
         http.body(&head).await.contains("\nkelson_autopilot_spares 1\n") && learner_id(observer, name).is_some()
@@ -313,28 +314,27 @@ async fn a_healed_cluster_keeps_its_data_and_its_spare_and_readmits_the_replaced
         let fixture = Fixture::unpack(release, "healed");
         let (recorded, quarantines) = (fixture.read(RESPONSES), quarantined(fixture.0.path()));
         assert!(quarantines.contains(&fixture.path("b/member/damaged-1")));
-        let spawn = |name: &str, flags: &[&str]| {
-            fixture.spawn(name, &["a", "b", "c"], &[&["--self-heal"], flags].concat(), Stdio::inherit())
-        };
+        let spawn =
+            |name: &str, flags: &[&str]| fixture.spawn(name, &["a", "b", "c"], &[&["--self-heal"], flags].concat());
         let spare = spawn("e", &["--spare"]);
         let voters = [spawn("a", &[]), spawn("b", &[]), spawn("d", &["--spare"])];
-        let voters = join_all(voters.map(Member::answering)).await;
+        let voters = join_all(voters.map(Member::serving)).await;
         await_spare(&voters[0], "e").await;
         // A member that could not read its files would heal, but the member list would show a new ID.
         for voter in &voters {
-            compare(&voter.url, &recorded, &["member_id"]).await;
+            compare(&voter.client_url, &recorded, &["member_id"]).await;
         }
 
         // A learner rejects most of the recorded requests.
         let id = learner_id(&voters[0], "e").unwrap();
-        let promote = ["ctl", "--endpoints", &voters[0].url, "--user=root:secret", "member", "promote", &id];
+        let promote = ["ctl", "--endpoints", &voters[0].client_url, "--user=root:secret", "member", "promote", &id];
         until("the spare is promoted", async || {
             let output = fixture.command().args(promote).output().unwrap();
             output.status.success() || learner_id(&voters[0], "e").is_none()
         })
         .await;
-        let promoted = spare.answering().await;
-        compare(&promoted.url, &without_member_list(&recorded), &["member_id"]).await;
+        let promoted = spare.serving().await;
+        compare(&promoted.client_url, &without_member_list(&recorded), &["member_id"]).await;
         assert_eq!(quarantined(fixture.0.path()).len(), quarantines.len());
 
         // Without the release's record of the replacement, `c` would count as removed by an operator.

@@ -2,17 +2,17 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use futures_util::future::join_all;
 use serde_json::Value;
+use test_support::command::text;
+use test_support::member::Member;
+use test_support::wait::until;
 
 use super::{assert_converted, compare, recorded_file, unpack};
-use crate::common::until;
-use crate::port::free_url;
-use crate::stores::{KELSON, Member, spawn, text};
+use crate::helpers::KELSON;
 
-const LOG: &str = "a.log";
 pub const RESPONSES: &str = "responses.jsonl";
 
 /// An unpacked fixture. It is the members' working directory, because their peer URLs are Unix
@@ -48,46 +48,36 @@ impl Fixture {
     }
 
     /// Spawns a member with the flags that the release was given.
-    pub fn spawn(&self, name: &str, initial: &[&str], flags: &[&str], stderr: Stdio) -> Member {
+    pub fn spawn(&self, name: &str, initial: &[&str], flags: &[&str]) -> Member {
         let cluster = initial.iter().map(|name| format!("{name}={}", peer_url(name))).collect::<Vec<_>>().join(",");
-        let (url, peer_url) = (free_url(), peer_url(name));
-        let mut command = self.command();
-        command.args(["--name", name, "--data-dir", name, "--initial-cluster", &cluster]);
-        command.args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url]);
-        command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);
-        command.args(["--log-level=error", "--disk-reserve-bytes=-1"]).args(flags).stderr(stderr);
-        Member { child: spawn(&mut command), url, peer_url }
-    }
-
-    /// Spawns the single member `a`, which logs to the file [`LOG`].
-    fn spawn_logging(&self, flags: &[&str]) -> Member {
-        self.spawn(
-            "a",
-            &["a"],
-            &[&["--log-level=info"], flags].concat(),
-            fs::File::create(self.path(LOG)).unwrap().into(),
-        )
+        let mut member = Member::temporary(KELSON, name)
+            .with_current_dir(self.0.path())
+            .with_data_dir(name)
+            .with_peer_url(&peer_url(name))
+            .with_flags(&["--disk-reserve-bytes=-1"])
+            .with_flags(flags);
+        member.start(&cluster, "new");
+        member
     }
 
     /// Runs the single member `a` until it has loaded its state, and returns its log.
     pub async fn start_and_kill(&self, flags: &[&str]) -> String {
-        let mut member = self.spawn_logging(flags);
-        let mut is_over = || member.child.try_wait().unwrap().is_some() || self.read(LOG).contains("from_index");
-        until("the state is loaded", || std::future::ready(is_over())).await;
-        self.read(LOG)
+        let mut member = self.spawn("a", &["a"], flags);
+        let mut is_done = || member.has_exited() || member.log().contains("from_index");
+        until("the state is loaded", || std::future::ready(is_done())).await;
+        member.log()
     }
 
     /// Checks that the single member `a` fails to start, and logs `reason`.
     pub async fn assert_refused(&self, flags: &[&str], reason: &str) {
-        let mut member = self.spawn_logging(flags);
-        until("the member exits", || std::future::ready(member.child.try_wait().unwrap().is_some())).await;
-        assert!(!member.child.wait().unwrap().success());
-        assert!(self.read(LOG).contains(reason), "{}", self.read(LOG));
+        let (code, log) = self.spawn("a", &["a"], flags).ended().await;
+        assert_ne!(code, Some(0), "{log}");
+        assert!(log.contains(reason), "{log}");
     }
 
     /// Starts a cluster's initial members and waits until they serve requests.
     pub async fn start(&self, names: &[&str], flags: &[&str]) -> Vec<Member> {
-        join_all(names.iter().map(|name| self.spawn(name, names, flags, Stdio::inherit()).answering())).await
+        join_all(names.iter().map(|name| self.spawn(name, names, flags).serving())).await
     }
 
     /// Compares the responses at the first start and after a kill, then checks that a new write
@@ -96,16 +86,18 @@ impl Fixture {
         let recorded = self.read(RESPONSES);
         let compared = async || {
             let members = self.start(names, flags).await;
-            compare(&members[0].url, &recorded, &[]).await;
+            compare(&members[0].client_url, &recorded, &[]).await;
             for member in &members[1..] {
-                compare(&member.url, &recorded, &["member_id"]).await;
+                compare(&member.client_url, &recorded, &["member_id"]).await;
             }
             members
         };
         drop(compared().await);
         let members = compared().await;
         ctl(&members[0], &["put", "/upgraded", "yes"]);
-        members.into_iter().for_each(Member::stop);
+        for mut member in members {
+            member.stop().await;
+        }
         for member in &self.start(names, flags).await {
             let found: Value = serde_json::from_str(&ctl(member, &["get", "/upgraded", "-w=json"])).unwrap();
             assert_eq!(found["kvs"][0]["mod_revision"], last_revision(&recorded) + 1, "{found}");
@@ -124,7 +116,8 @@ impl Fixture {
         self.run(&[command, &member].concat());
         let members = self.start(&["a"], &[]).await;
         // A restore creates a new cluster, with new ids.
-        compare(&members[0].url, &without_member_list(&self.read(responses)), &["cluster_id", "member_id"]).await;
+        compare(&members[0].client_url, &without_member_list(&self.read(responses)), &["cluster_id", "member_id"])
+            .await;
     }
 }
 
@@ -137,7 +130,8 @@ fn peer_url(name: &str) -> String {
 }
 
 pub fn ctl(member: &Member, args: &[&str]) -> String {
-    let flags = ["ctl", "--endpoints", &member.url, "--user=root:secret", "--dial-timeout=1m", "--command-timeout=1m"];
+    let flags =
+        ["ctl", "--endpoints", &member.client_url, "--user=root:secret", "--dial-timeout=1m", "--command-timeout=1m"];
     text(KELSON, &[&flags, args].concat())
 }
 

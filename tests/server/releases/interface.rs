@@ -8,13 +8,15 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
 use serde_json::Value;
+use test_support::command::text;
+use test_support::member::{Member, start_all};
+use test_support::port::free_url;
+use test_support::wait::until;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::{RELEASES, recorded_file};
-use crate::common::until;
-use crate::port::free_url;
-use crate::stores::{KELSON, text};
+use crate::helpers::KELSON;
 
 /// A command on each line, followed by all its flags with a value of the right type.
 const COMMANDS: &str = "commands.txt";
@@ -59,33 +61,28 @@ fn every_subcommand_accepts_all_its_flags() {
 
 /// Everything that serves HTTP: two members, a gRPC proxy, a standby and `kelson dev`.
 struct Servers {
+    _members: [Member; 2],
     processes: Vec<Child>,
     urls: BTreeMap<&'static str, String>,
 }
 
 impl Servers {
     async fn start(directory: &Path) -> Self {
-        let listeners = ["client", "peer", "metrics", "other", "other-peer", "proxy", "standby"];
-        let urls = BTreeMap::from(listeners.map(|listener| (listener, free_url())));
-        let mut servers = Self { processes: Vec::new(), urls: urls.clone() };
+        let mut urls = BTreeMap::from(["metrics", "proxy", "standby"].map(|listener| (listener, free_url())));
         fs::write(directory.join("keys"), "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=").unwrap();
-        let common = format!(
-            "--initial-cluster=a={},b={} --metrics=extensive --enable-pprof --enable-ui --encryption-key-file=keys \
-             --backup-dir=backups --log-level=error",
-            urls["peer"], urls["other-peer"]
-        );
-        let member = |name: &str, client: &str, peer: &str| {
-            format!(
-                "{common} --name={name} --listen-client-urls={client} --advertise-client-urls={client} \
-                 --listen-peer-urls={peer} --initial-advertise-peer-urls={peer}"
-            )
+        let member = |name| {
+            Member::new(KELSON, directory, name)
+                .with_current_dir(directory)
+                .with_flags(&["--metrics=extensive", "--enable-pprof", "--enable-ui"])
+                .with_flags(&["--encryption-key-file=keys", "--backup-dir=backups"])
         };
-        let (client, proxy) = (&urls["client"], &urls["proxy"]);
-        servers.spawn(
-            directory,
-            &format!("{} --listen-metrics-urls={}", member("a", client, &urls["peer"]), urls["metrics"]),
-        );
-        servers.spawn(directory, &member("b", &urls["other"], &urls["other-peer"]));
+        let mut members = [member("a").with_flags(&["--listen-metrics-urls", &urls["metrics"]]), member("b")];
+        start_all(&mut members).await;
+        urls.insert("client", members[0].client_url.clone());
+        urls.insert("peer", members[0].peer_url.clone());
+        let mut servers = Self { _members: members, processes: Vec::new(), urls: urls.clone() };
+        let client = &urls["client"];
+        let proxy = &urls["proxy"];
         await_route(client, "/readyz").await;
         await_route(client, "/readyz/backup").await;
         let address = proxy.trim_start_matches("http://");

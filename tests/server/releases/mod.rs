@@ -26,10 +26,11 @@ use kelson::{Config, Server};
 use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;
 use serde_json::Value;
+use test_support::wait::until;
 use tonic::Code;
 
-use crate::common::{put_op, refusal, refused, then, txn_op, until};
-use crate::gateway::{Http, result};
+use crate::api::gateway::{Http, result};
+use crate::helpers::grpc::{put_op, refusal, refused, then, txn_op};
 
 /// The releases that have a directory in `tests/fixtures`, oldest first.
 const RELEASES: [&str; 3] = ["816d222", "a1a0f98", "59016ed"];

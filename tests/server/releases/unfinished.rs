@@ -32,14 +32,15 @@ async fn a_migration_resumes_and_finishes_with_all_data_of_its_source() {
         fixture.assert_refused(&[], "kelson migrate").await;
 
         let source = fixture.start(&["b"], &[]).await;
-        let from = ["--from", &source[0].url];
+        let from = ["--from", &source[0].client_url];
         let output = fixture.command().args(FINISH).args(from).args(CLIENT_FLAGS).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         // A migration that starts over would end with the same data.
         assert!(!String::from_utf8_lossy(&output.stderr).contains("new snapshot"), "{output:?}");
 
         let members = fixture.start(&["a"], &[]).await;
-        compare(&members[0].url, &without_member_list(&fixture.read(RESPONSES)), &["cluster_id", "member_id"]).await;
+        compare(&members[0].client_url, &without_member_list(&fixture.read(RESPONSES)), &["cluster_id", "member_id"])
+            .await;
     }
 }
 
@@ -50,7 +51,7 @@ async fn a_migration_finishes_without_its_source_with_the_keys_and_leases_that_i
         fixture.run(&[&FINISH[..], &["--without-source"]].concat());
         let members = fixture.start(&["a"], &[]).await;
         // The source has issued later revisions, so the copy need not keep its revision or history.
-        compare(&members[0].url, &current_keys_and_leases(&fixture.read("earlier.jsonl")), &["header"]).await;
+        compare(&members[0].client_url, &current_keys_and_leases(&fixture.read("earlier.jsonl")), &["header"]).await;
     }
 }
 
@@ -60,7 +61,7 @@ async fn a_saved_undo_plan_is_applied_and_protects_a_later_write() {
     for release in SINCE_59016ED {
         let fixture = Fixture::unpack(release, "undo-plan");
         let members = fixture.start(&["a"], &[]).await;
-        let undo = ["undo", "--prefix=/app/", "--to=4", "--apply", "--endpoints", &members[0].url];
+        let undo = ["undo", "--prefix=/app/", "--to=4", "--apply", "--endpoints", &members[0].client_url];
         let output =
             fixture.command().env("HOME", fixture.path("home")).args(undo).args(CLIENT_FLAGS).output().unwrap();
         assert_eq!(output.status.code(), Some(3), "{output:?}");

@@ -6,28 +6,31 @@ use std::time::Duration;
 use kelson::Config;
 use kelson::config::DiskReserve;
 use kelson::proto::etcdserverpb as pb;
+use test_support::member::{Member, start_all};
+use test_support::namespaces::can_mount;
+use test_support::wait::{PATIENCE, until, until_stalled};
 use tonic::Code;
 
-use crate::common::{Member, PATIENCE, delete, members, put, put_op, range, refusal, refused, then, until};
-use crate::data_files::{INDEX, data_files};
-use crate::namespaces::can_mount;
-use crate::processes;
-use crate::progress::until_stalled;
+use crate::helpers::clients::Connect;
+use crate::helpers::grpc::{delete, put, put_op, range, refusal, refused, then};
+use crate::helpers::test_server::TestServer;
+use crate::helpers::{KELSON, embedded_cluster};
+use crate::storage::data_files::{INDEX, data_files};
 
 fn on_disk(dir: &Path, disk_reserve: DiskReserve) -> Config {
     Config { data_dir: Some(dir.join("data")), disk_reserve, ..Config::for_test() }
 }
 
 /// Returns a member whose data is on a file system of 128 MiB.
-fn on_small_disk(dir: &Path, name: &str) -> processes::Member {
-    let (mut member, mount_point) = (processes::Member::new(dir, name), dir.join(format!("small-{name}")));
+fn on_small_disk(dir: &Path, name: &str) -> Member {
+    let (mut member, mount_point) = (Member::new(KELSON, dir, name), dir.join(format!("small-{name}")));
     std::fs::create_dir(&mount_point).unwrap();
     member.data = mount_point.join("data");
     member.mounts = Some(format!("mount -t tmpfs -o size=128m none '{}'", mount_point.display()));
     member
 }
 
-async fn alarms(member: &Member) -> Vec<pb::AlarmMember> {
+async fn alarms(member: &TestServer) -> Vec<pb::AlarmMember> {
     let get = pb::AlarmRequest { action: pb::alarm_request::AlarmAction::Get.into(), ..Default::default() };
     member.maintenance().alarm(get).await.unwrap().into_inner().alarms
 }
@@ -35,14 +38,14 @@ async fn alarms(member: &Member) -> Vec<pb::AlarmMember> {
 #[tokio::test]
 async fn low_disk_space_rejects_only_growing_writes_until_space_returns() {
     let dir = tempfile::tempdir().unwrap();
-    let member = Member::start_with(on_disk(dir.path(), DiskReserve::Off)).await;
+    let member = TestServer::start_with(on_disk(dir.path(), DiskReserve::Off)).await;
     let revision = member.put("k", "v").await;
     let granted = pb::LeaseGrantRequest { ttl: 600, id: 7 };
     member.lease().lease_grant(granted).await.unwrap();
     member.shutdown().await;
 
     // No disk can satisfy this reserve.
-    let member = Member::start_with(on_disk(dir.path(), DiskReserve::Bytes(u64::MAX / 4))).await;
+    let member = TestServer::start_with(on_disk(dir.path(), DiskReserve::Bytes(u64::MAX / 4))).await;
     until("the alarm is raised", || async { !alarms(&member).await.is_empty() }).await;
     let full = refused(Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded");
     assert_eq!(refusal(member.kv().put(put("k", "w")).await), full);
@@ -54,7 +57,7 @@ async fn low_disk_space_rejects_only_growing_writes_until_space_returns() {
     member.shutdown().await;
 
     // The member remembers across the restart that it raised the alarm, so it disarms it.
-    let member = Member::start_with(on_disk(dir.path(), DiskReserve::Off)).await;
+    let member = TestServer::start_with(on_disk(dir.path(), DiskReserve::Off)).await;
     until("the alarm is lowered", || async { alarms(&member).await.is_empty() }).await;
     member.put("k", "w").await;
     member.shutdown().await;
@@ -65,7 +68,7 @@ async fn memory_pressure_rejects_writes_until_limit_is_raised() {
     let dir = tempfile::tempdir().unwrap();
     // Any process exceeds 1 MiB. Use a child process, because the limit applies to every member in
     // a process.
-    let mut member = processes::Member::new(dir.path(), "m").with(&["--memory-limit=1MiB".to_owned()]);
+    let mut member = Member::new(KELSON, dir.path(), "m").with_flags(&["--memory-limit=1MiB"]);
     member.start("", "new");
     member.ready().await;
     let client = member.client();
@@ -84,7 +87,7 @@ async fn memory_pressure_rejects_writes_until_limit_is_raised() {
     client.kv(0).delete_range(delete("k", "")).await.unwrap();
     member.stop().await;
 
-    let mut member = member.with(&["--memory-limit=0".to_owned()]);
+    let mut member = member.with_flags(&["--memory-limit=0"]);
     member.restart();
     member.ready().await;
     let client = member.client();
@@ -146,7 +149,7 @@ async fn burst_of_writes_leaves_the_space_for_a_flush() {
     for size in [1, 3] {
         let dir = tempfile::tempdir().unwrap();
         let mut members: Vec<_> = (0..size).map(|number| on_small_disk(dir.path(), &format!("m{number}"))).collect();
-        processes::start_all(&mut members).await;
+        start_all(&mut members).await;
         let mut value = vec![0; 1 << 20];
         getrandom::fill(&mut value).unwrap();
         let request = pb::PutRequest { value: value.into(), ..put("after", "") };
@@ -191,8 +194,8 @@ async fn lost_quorum_is_not_reported_as_a_full_disk() {
     }
     let dir = tempfile::tempdir().unwrap();
     let mut members = ["m0", "m1", "m2"].map(|name| on_small_disk(dir.path(), name));
-    processes::start_all(&mut members).await;
-    members[1..].iter_mut().for_each(processes::Member::kill);
+    start_all(&mut members).await;
+    members[1..].iter_mut().for_each(Member::kill);
     let (request, mut writers) = (put("k", &"v".repeat(1 << 20)), tokio::task::JoinSet::new());
     for _ in 0..64 {
         let (mut kv, request) = (members[0].client().kv(0), request.clone());
@@ -207,18 +210,18 @@ async fn lost_quorum_is_not_reported_as_a_full_disk() {
 async fn removing_member_with_full_disk_clears_its_alarm() {
     let dir = tempfile::tempdir().unwrap();
     let on_disk = |config: Config| Config { data_dir: Some(dir.path().join(&config.name)), ..config };
-    let mut configs: Vec<_> = members::configs(3).into_iter().map(on_disk).collect();
+    let mut configs: Vec<_> = embedded_cluster::configs(3).into_iter().map(on_disk).collect();
     configs[2].disk_reserve = DiskReserve::Bytes(u64::MAX / 4);
-    let mut servers = members::start(configs).await;
+    let mut servers = embedded_cluster::start(configs).await;
     let full = servers.pop().unwrap();
-    let channel = members::channel(&servers[0]).await;
+    let channel = embedded_cluster::channel(&servers[0]).await;
     let mut kv = pb::kv_client::KvClient::new(channel.clone());
     until("writes are refused", || {
         let mut kv = kv.clone();
         async move { kv.put(put("k", "v")).await.is_err_and(|status| status.code() == Code::ResourceExhausted) }
     })
     .await;
-    let (cluster, id) = (pb::cluster_client::ClusterClient::new(channel), members::id(&full));
+    let (cluster, id) = (pb::cluster_client::ClusterClient::new(channel), embedded_cluster::id(&full));
     // Membership changes are rejected until all members have been connected for a few seconds.
     until("the member is removed", || {
         let mut cluster = cluster.clone();
@@ -235,7 +238,7 @@ async fn removing_member_with_full_disk_clears_its_alarm() {
     .await;
     assert_eq!(kv.range(range("k", "")).await.unwrap().into_inner().count, 1);
     full.kill();
-    members::shutdown(servers).await;
+    embedded_cluster::shutdown(servers).await;
 }
 
 /// Records that do not fit in memory are read from the data files.
@@ -243,7 +246,7 @@ async fn removing_member_with_full_disk_clears_its_alarm() {
 async fn serves_a_store_larger_than_memory() {
     const KEYS: usize = 70_000;
     let dir = tempfile::tempdir().unwrap();
-    let mut member = processes::Member::new(dir.path(), "m").with(&["--memory-limit=200000000".to_owned()]);
+    let mut member = Member::new(KELSON, dir.path(), "m").with_flags(&["--memory-limit=200000000"]);
     member.start("", "new");
     member.ready().await;
     let key = |number: usize| format!("{number:05}");
@@ -291,15 +294,15 @@ async fn serves_a_store_larger_than_memory() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_with_corrupt_state_fetches_it_from_a_peer() {
     let dir = tempfile::tempdir().unwrap();
-    let configs: Vec<_> = members::configs(3)
+    let configs: Vec<_> = embedded_cluster::configs(3)
         .into_iter()
         .map(|config| {
             let data_dir = Some(dir.path().join(&config.name));
             Config { data_dir, snapshot_catchup_entries: 0, ..config }
         })
         .collect();
-    let mut servers = members::start(configs.clone()).await;
-    let mut kv = pb::kv_client::KvClient::new(members::channel(&servers[0]).await);
+    let mut servers = embedded_cluster::start(configs.clone()).await;
+    let mut kv = pb::kv_client::KvClient::new(embedded_cluster::channel(&servers[0]).await);
     for n in 0..20 {
         kv.put(put(&format!("k{n:02}"), "v")).await.unwrap();
     }
@@ -316,10 +319,10 @@ async fn member_with_corrupt_state_fetches_it_from_a_peer() {
     }
     kv.put(put("k20", "v")).await.unwrap();
     let again = kelson::Server::start(configs[2].clone()).await.unwrap();
-    let mut kv = pb::kv_client::KvClient::new(members::channel(&again).await);
+    let mut kv = pb::kv_client::KvClient::new(embedded_cluster::channel(&again).await);
     assert_eq!(kv.range(range("k", "l")).await.unwrap().into_inner().count, 21);
     servers.push(again);
-    members::shutdown(servers).await;
+    embedded_cluster::shutdown(servers).await;
 }
 
 /// Corrupts an entry in the middle of the WAL, which is followed by acknowledged entries.
@@ -340,12 +343,12 @@ fn damage_log(log: &Path) {
 async fn member_with_corrupt_wal_resyncs_before_voting() {
     let dir = tempfile::tempdir().unwrap();
     let on_disk = |config: Config| Config { data_dir: Some(dir.path().join(&config.name)), ..config };
-    let configs: Vec<_> = members::configs(3).into_iter().map(on_disk).collect();
-    let mut servers = members::start(configs.clone()).await;
-    let leader = members::leader_at(&servers).await;
+    let configs: Vec<_> = embedded_cluster::configs(3).into_iter().map(on_disk).collect();
+    let mut servers = embedded_cluster::start(configs.clone()).await;
+    let leader = embedded_cluster::leader_at(&servers).await;
     let (lagging, damaged) = ((leader + 1) % 3, (leader + 2) % 3);
-    let ids: Vec<u64> = servers.iter().map(members::id).collect();
-    let mut kv = pb::kv_client::KvClient::new(members::channel(&servers[leader]).await);
+    let ids: Vec<u64> = servers.iter().map(embedded_cluster::id).collect();
+    let mut kv = pb::kv_client::KvClient::new(embedded_cluster::channel(&servers[leader]).await);
     kv.put(put("/marked/first", "v")).await.unwrap();
 
     let mut running: Vec<Option<kelson::Server>> = servers.drain(..).map(Some).collect();
@@ -365,10 +368,10 @@ async fn member_with_corrupt_wal_resyncs_before_voting() {
     running[lagging] = Some(kelson::Server::start(configs[lagging].clone()).await.unwrap());
     running[damaged] = Some(healing.await.unwrap().unwrap());
     assert!(data.join("log/damaged-1/0000000001.log").exists() && data.join("state/damaged-1").exists());
-    assert_eq!(running.iter().map(|server| members::id(server.as_ref().unwrap())).collect::<Vec<_>>(), ids);
+    assert_eq!(running.iter().map(|server| embedded_cluster::id(server.as_ref().unwrap())).collect::<Vec<_>>(), ids);
 
     running[leader].take().unwrap().kill();
-    let mut kv = pb::kv_client::KvClient::new(members::channel(running[damaged].as_ref().unwrap()).await);
+    let mut kv = pb::kv_client::KvClient::new(embedded_cluster::channel(running[damaged].as_ref().unwrap()).await);
     until("the two elect one of them", || {
         let mut kv = kv.clone();
         async move { kv.put(put("more", "v")).await.is_ok() }
@@ -380,7 +383,7 @@ async fn member_with_corrupt_wal_resyncs_before_voting() {
     running[damaged].take().unwrap().shutdown().await;
     running[damaged] = Some(kelson::Server::start(again).await.unwrap());
     assert!(!data.join("log/damaged-2").exists());
-    members::shutdown(running.into_iter().flatten().collect()).await;
+    embedded_cluster::shutdown(running.into_iter().flatten().collect()).await;
 }
 
 /// sled runs `sync` twice on every open, which would wait for all dirty pages on the machine.
@@ -390,7 +393,7 @@ async fn member_does_not_spawn_sync_command() {
     let (program, ran) = (dir.path().join("sync"), dir.path().join("ran"));
     std::fs::write(&program, format!("#!/bin/sh\n: > '{}'\n", ran.display())).unwrap();
     std::fs::set_permissions(&program, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-    let mut member = processes::Member::new(dir.path(), "m");
+    let mut member = Member::new(KELSON, dir.path(), "m");
     member.environment.push(("PATH", dir.path().display().to_string()));
     member.start("", "new");
     member.ready().await;

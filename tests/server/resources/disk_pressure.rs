@@ -6,12 +6,16 @@ use std::path::{Path, PathBuf};
 
 use kelson::proto::etcdserverpb as pb;
 use rustix::process::Signal;
+use test_support::bucket_server::BucketServer;
+use test_support::member::{Member, start_all};
+use test_support::namespaces::can_mount;
+use test_support::wait::until;
 
 use crate::backup::network::s3;
-use crate::bucket_server::BucketServer;
-use crate::common::{delete, put, range, then, until};
-use crate::namespaces::can_mount;
-use crate::processes::{self, Member};
+use crate::helpers::KELSON;
+use crate::helpers::clients::Connect;
+use crate::helpers::grpc::{delete, put, range, then};
+use crate::helpers::processes::{self, start_three};
 
 const VALUE_BYTES: usize = 128 << 10;
 /// This many values fill 70% of a disk.
@@ -21,7 +25,7 @@ const KEYS: usize = 358;
 fn on_small_disk(dir: &Path, name: &str) -> Member {
     let mount_point = dir.join(format!("small-{name}"));
     fs::create_dir(&mount_point).unwrap();
-    let mut member = Member::new(dir, name);
+    let mut member = Member::new(KELSON, dir, name);
     member.data = mount_point.join("data");
     member.mounts =
         Some(format!("mount -t tmpfs -o size=64m none '{0}' && echo $$ > '{0}.pid'", mount_point.display()));
@@ -67,7 +71,7 @@ async fn wal_for_backups_and_garbage_raise_no_alarm() {
     }
     let dir = tempfile::tempdir().unwrap();
     let mut member =
-        on_small_disk(dir.path(), "m").with(&[format!("--backup-dir={}", dir.path().join("backups").display())]);
+        on_small_disk(dir.path(), "m").with_flags(&[format!("--backup-dir={}", dir.path().join("backups").display())]);
     member.start("", "new");
     member.ready().await;
     write(&member, 0..KEYS).await;
@@ -86,7 +90,7 @@ async fn backup_to_an_object_store_needs_no_local_copy() {
     let dir = tempfile::tempdir().unwrap();
     let store = BucketServer::start(1);
     let flags = ["--backup-url=s3://b", "--backup-interval=2s", "--backup-retention=2s"];
-    let mut member = on_small_disk(dir.path(), "m").with(&flags.map(str::to_owned));
+    let mut member = on_small_disk(dir.path(), "m").with_flags(&flags);
     member.environment = s3(&store.url, &[("TMPDIR", member.data.parent().unwrap().to_str().unwrap())]);
     member.start("", "new");
     member.ready().await;
@@ -173,13 +177,13 @@ async fn lagging_follower_returns_without_space_for_a_second_copy() {
     }
     let dir = tempfile::tempdir().unwrap();
     let mut members = ["a", "b", "c"].map(|name| on_small_disk(dir.path(), name));
-    let package = tempfile::tempdir_in(Path::new(processes::KELSON).parent().unwrap()).unwrap();
+    let package = tempfile::tempdir_in(Path::new(KELSON).parent().unwrap()).unwrap();
     let binary = package.path().join("kelson");
-    fs::hard_link(processes::KELSON, &binary).unwrap();
+    fs::hard_link(KELSON, &binary).unwrap();
     for member in &mut members {
         member.mounts = member.mounts.take().map(|mounts| format!("{mounts}; exec '{}' \"$@\"", binary.display()));
     }
-    processes::start_all(&mut members).await;
+    start_all(&mut members).await;
     package.close().unwrap();
     let place = processes::leader(&members).await;
     let leader = &members[place];
@@ -196,7 +200,7 @@ async fn lagging_follower_returns_without_space_for_a_second_copy() {
 #[tokio::test]
 async fn unwritable_leader_fails_its_probes_and_stops_only_if_the_fault_lasts() {
     let dir = tempfile::tempdir().unwrap();
-    let mut members = processes::start_three(dir.path()).await;
+    let mut members = start_three(dir.path()).await;
     let mut sick = members.remove(processes::leader(&members).await);
     let state = sick.data.join("member/state");
     let moved = dir.path().join("moved");

@@ -7,13 +7,15 @@ use std::process::Command;
 use kelson::proto::etcdserverpb as pb;
 use pb::watch_client::WatchClient;
 use serde_json::Value;
+use test_support::member::{Member, initial_cluster, start_all};
+use test_support::wait::{until, until_stalled};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::clients::Client;
-use crate::common::{Duplex, put_op, range, then, until};
-use crate::processes::{KELSON, Member, initial_cluster, leader, start_all};
-use crate::progress::until_stalled;
+use crate::helpers::KELSON;
+use crate::helpers::clients::{Client, Connect};
+use crate::helpers::grpc::{self, Duplex, put_op, range, then};
+use crate::helpers::processes::leader;
 
 /// Enough keys that the process's baseline memory is a small fraction of the total.
 const TXNS: usize = 1500;
@@ -58,7 +60,7 @@ impl Split {
 #[tokio::test]
 async fn memory_report_accounts_for_most_of_rss() {
     let directory = tempfile::tempdir().unwrap();
-    let mut member = Member::new(directory.path(), "m");
+    let mut member = Member::new(KELSON, directory.path(), "m");
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     let idle = Split::of(&member).await;
@@ -79,7 +81,7 @@ async fn memory_report_accounts_for_most_of_rss() {
 #[tokio::test]
 async fn inspect_prints_memory_breakdown_of_running_member() {
     let directory = tempfile::tempdir().unwrap();
-    let mut member = Member::new(directory.path(), "m");
+    let mut member = Member::new(KELSON, directory.path(), "m");
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     member.client().put("k", &"v".repeat(1_000_000)).await;
@@ -149,7 +151,7 @@ async fn await_past_off_the_heap(member: &Member) {
 #[tokio::test]
 async fn uncompacted_history_leaves_the_heap_and_stays_readable() {
     let directory = tempfile::tempdir().unwrap();
-    let mut member = Member::new(directory.path(), "m").with(&["--hot-bytes=8MiB".to_owned()]);
+    let mut member = Member::new(KELSON, directory.path(), "m").with_flags(&["--hot-bytes=8MiB"]);
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     let client = member.client();
@@ -203,7 +205,7 @@ async fn rss_stays_near_limit_with_three_times_as_much_data() {
     const VALUE_BYTES: usize = 16 << 10;
     const AT_ONCE: usize = 32;
     let directory = tempfile::tempdir().unwrap();
-    let mut member = Member::new(directory.path(), "m").with(&[format!("--memory-limit={LIMIT_BYTES}")]);
+    let mut member = Member::new(KELSON, directory.path(), "m").with_flags(&[format!("--memory-limit={LIMIT_BYTES}")]);
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     let value = |number: usize| format!("{number:08}").repeat(VALUE_BYTES / 8);
@@ -276,12 +278,13 @@ async fn follower_catches_up_by_snapshot_with_data_above_memory_limit() {
         "--snapshot-count=1".to_owned(),
         "--snapshot-catchup-entries=0".to_owned(),
     ];
-    let mut members = Vec::from(["a", "b", "c"].map(|name| Member::new(directory.path(), name).with(&flags)));
+    let mut members =
+        Vec::from(["a", "b", "c"].map(|name| Member::new(KELSON, directory.path(), name).with_flags(&flags)));
     start_all(&mut members).await;
     let value = |number: usize| format!("{number:08}").repeat(VALUE_BYTES / 8);
     // A write stalls, and may time out, while the flusher lags.
     let put = async |client: &Client, key: &str, value: &str| {
-        let is_written = async || client.kv(0).put(crate::common::put(key, value)).await.is_ok();
+        let is_written = async || client.kv(0).put(grpc::put(key, value)).await.is_ok();
         until_stalled(directory.path(), "a write succeeds", is_written).await;
     };
     let write = async |client: &Client, numbers: std::ops::Range<usize>| {

@@ -5,10 +5,12 @@ use std::fs;
 
 use kelson::proto::etcdserverpb as pb;
 use tempfile::TempDir;
+use test_support::member::{Member, initial_cluster};
+use test_support::namespaces::can_mount;
+use test_support::wait::until;
 
-use crate::common::until;
-use crate::namespaces::can_mount;
-use crate::processes::{Member, initial_cluster};
+use crate::helpers::KELSON;
+use crate::helpers::clients::Connect;
 
 const MIB: usize = 1 << 20;
 
@@ -26,7 +28,7 @@ impl Machine {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().to_str().unwrap();
         let flags: Vec<String> = flags.iter().map(ToString::to_string).collect();
-        let mut member = Member::new(dir.path(), "m").with(&flags);
+        let mut member = Member::new(KELSON, dir.path(), "m").with_flags(&flags);
         member.data = dir.path().join("tmpfs/data");
         member.mounts = Some(format!(
             "cd '{root}'; mkdir cgroup tmpfs; mount --bind cgroup /sys/fs/cgroup; mount -t tmpfs -o size=0 none tmpfs"

@@ -17,13 +17,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::IntoRequest;
 
-use crate::common::*;
-use crate::requests::put_compressed;
+use crate::api::raw_requests::put_compressed;
+use crate::helpers::grpc::{Duplex, delete, put, put_op, range, then, unchanged_since};
+use crate::helpers::test_server::TestServer;
 
-async fn start(path: &Path, filter: &str, sample: u32) -> Member {
+async fn start(path: &Path, filter: &str, sample: u32) -> TestServer {
     let filter = AuditFilter::parse(filter).unwrap();
     let audit_log = AuditLog { path: Some(path.to_owned()), filter, sample, ..AuditLog::default() };
-    Member::start_with(Config { audit_log, ..Config::for_test() }).await
+    TestServer::start_with(Config { audit_log, ..Config::for_test() }).await
 }
 
 /// Returns the audit entries for `method`. The log is complete once the member has shut down.
@@ -38,7 +39,7 @@ fn part(line: &Value, names: &[&str]) -> Value {
     names.iter().map(|name| line[*name].clone()).collect::<Vec<_>>().into()
 }
 
-async fn post(member: &Member, path: &str, body: &str) {
+async fn post(member: &TestServer, path: &str, body: &str) {
     let mut stream = TcpStream::connect(member.endpoint.trim_start_matches("http://")).await.unwrap();
     let request = format!("POST {path} HTTP/1.0\r\nhost: h\r\ncontent-length: {}\r\n\r\n{body}", body.len());
     stream.write_all(request.as_bytes()).await.unwrap();

@@ -3,12 +3,13 @@
 use std::process::Command;
 
 use rcgen::{CertificateParams, date_time_ymd};
+use test_support::authority::Authority;
+use test_support::member::Member;
+use test_support::wait::until;
 use time::{Duration, OffsetDateTime};
 
-use crate::authority::Authority;
-use crate::common::until;
-use crate::processes::{KELSON, Member};
-use crate::ui::page;
+use crate::helpers::KELSON;
+use crate::operations::status_page::page;
 
 fn stdout(command: &mut Command) -> String {
     String::from_utf8(command.output().unwrap().stdout).unwrap()
@@ -45,7 +46,7 @@ async fn chains_and_bundles_are_announced_and_the_metric_follows_the_pair_in_use
         ("client-key", "dialer.key"),
     ];
     let flags = files.map(|(flag, file)| format!("--peer-{flag}-file={}", root.join(file).display()));
-    let mut member = Member::at(root, "a", "http", "https").with(&flags);
+    let mut member = Member::new(KELSON, root, "a").with_schemes("http", "https").with_flags(&flags);
     member.start("", "");
     member.ready().await;
 

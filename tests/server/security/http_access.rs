@@ -6,14 +6,15 @@ use std::process::Command;
 use kelson::config::{TlsConfig, Url};
 use kelson::proto::etcdserverpb::kv_client::KvClient;
 use kelson::{Config, Server};
+use test_support::authority::Authority;
+use test_support::port::free_url;
+use test_support::route::Route;
 
-use crate::authority::Authority;
-use crate::clients::Route;
-use crate::common::port::free_url;
-use crate::common::{Member, put};
-use crate::gateway::{Head, Http};
-use crate::process::{first_line, start};
-use crate::processes::KELSON;
+use crate::api::gateway::{Head, Http};
+use crate::helpers::KELSON;
+use crate::helpers::grpc::put;
+use crate::helpers::test_server::TestServer;
+use crate::operations::process_lifecycle::{first_line, start};
 
 const KEY_A: &str = r#"{"key":"YQ=="}"#;
 const NONCE: &str = "dGhlIHNhbXBsZSBub25jZQ==";
@@ -45,7 +46,7 @@ async fn statuses(endpoint: &str, origin: &str) -> [u16; 3] {
 
 #[tokio::test]
 async fn an_invalid_websocket_handshake_is_rejected() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     for (method, version, key, status) in [
         ("GET", "8, 13", NONCE, 101),
         ("GET", "13", "dGhlIHNhbXBsZSBub25jZR==", 101),
@@ -62,7 +63,7 @@ async fn an_invalid_websocket_handshake_is_rejected() {
 
 #[tokio::test]
 async fn a_restricted_cors_list_guards_writes_and_websockets() {
-    let member = Member::start_with(Config { cors: vec!["http://app.test".into()], ..Config::for_test() }).await;
+    let member = TestServer::start_with(Config { cors: vec!["http://app.test".into()], ..Config::for_test() }).await;
     for origin in ["http://other.test", "http://app.test:81", "https://app.test", "http://localhost:1", "null"] {
         assert_eq!(statuses(&member.endpoint, origin).await, [403, 403, 200], "{origin}");
     }
@@ -159,7 +160,7 @@ async fn key_names_need_the_client_certificate_on_every_route() {
 
 #[tokio::test]
 async fn key_names_are_escaped_and_labels_are_capped() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     member.put(&format!("/\x1b[2J\x07\r\0\u{9b}{}/key", "x".repeat(3000)), "").await;
     let get = async |path: &str| Route::default().http(&format!("{}/{path}", member.endpoint), &[], "").await.1;
     let (metrics, prefixes) = (get("metrics").await, get("debug/prefixes").await);

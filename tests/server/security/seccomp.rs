@@ -4,8 +4,10 @@
 use std::os::unix::process::CommandExt;
 
 use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET, BPF_W, c_long, c_ulong};
+use test_support::member::Member;
 
-use crate::processes::Member;
+use crate::helpers::KELSON;
+use crate::helpers::clients::Connect;
 
 /// Makes `member` start under a filter that applies `action` to `calls`.
 fn confine(member: &mut Member, calls: &[c_long], action: u32) {
@@ -36,7 +38,7 @@ fn confine(member: &mut Member, calls: &[c_long], action: u32) {
 /// Checks that a write survives a restart under the filter, and returns the log of both runs.
 async fn serve_twice(calls: &[c_long], action: u32) -> String {
     let directory = tempfile::tempdir().unwrap();
-    let (mut member, mut log) = (Member::new(directory.path(), "a"), String::new());
+    let (mut member, mut log) = (Member::new(KELSON, directory.path(), "a"), String::new());
     confine(&mut member, calls, action);
     for expected in [None, Some("v")] {
         member.start("", "");

@@ -5,7 +5,6 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use kelson::config::{TlsConfig, TlsVersion, Url};
@@ -18,17 +17,14 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion};
 use tempfile::TempDir;
+use test_support::authority::{Authority, Leaf};
+use test_support::port::free_port;
+use test_support::wait::PATIENCE;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
-
-use crate::authority::{Authority, Leaf};
-use crate::port::free_port;
-
-/// Timeout for any wait. It is long enough for a busy machine, so only a failing test reaches it.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A CA and a member's TLS files.
 struct Files {

@@ -7,12 +7,16 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use kelson::proto::etcdserverpb as pb;
+use test_support::command::{run, text};
+use test_support::member::Member;
+use test_support::random::Random;
+use test_support::wait::until;
 
-use crate::common::{put_op, then, until};
-use crate::data_files::data_files;
-use crate::operator::random::Random;
-use crate::processes::Member;
-use crate::stores::{KELSON, run, text};
+use crate::helpers::KELSON;
+use crate::helpers::clients::Connect;
+use crate::helpers::grpc::{put_op, then};
+use crate::storage::data_files::data_files;
+use crate::storage::wal_recovery::assert_refused;
 
 const DAMAGED: &str = "cannot read a data file";
 const SMALL_FILES: &str = "--hot-bytes=64KiB";
@@ -92,7 +96,7 @@ fn corrupt_first_value(member: &Member) -> PathBuf {
 }
 
 async fn start_filled(dir: &Path, keys: &Keys) -> Member {
-    let mut member = Member::new(dir, "m").with(&[SMALL_FILES.to_owned()]);
+    let mut member = Member::new(KELSON, dir, "m").with_flags(&[SMALL_FILES]);
     member.start("", "new");
     member.ready().await;
     keys.fill(&member).await;
@@ -187,12 +191,12 @@ async fn single_member_names_the_corrupt_file_and_recover_lists_the_lost_key() {
     let path = corrupt_first_value(&member);
     keys.read_to_the_end(&mut member, &path).await;
 
-    let log = crate::recovery::assert_refused(&mut member).await;
+    let log = assert_refused(&mut member).await;
     let (data, path) = (member.data.to_str().unwrap(), path.to_str().unwrap());
     assert!(log.contains(path), "{log}");
     assert!(String::from_utf8_lossy(&run(KELSON, &["verify", data]).stdout).contains(path));
 
-    let mut recovered = Member::new(dir.path(), "recovered");
+    let mut recovered = Member::new(KELSON, dir.path(), "recovered");
     let report = text(KELSON, &["recover", data, "--data-dir", recovered.data.to_str().unwrap()]);
     let lost: Vec<_> = report.lines().filter_map(|line| line.strip_prefix("LOST: the key ")).collect();
     assert!(report.contains(path) && lost == [format!("{FIRST:?}")], "{report}");
@@ -227,7 +231,7 @@ async fn recover_names_a_transaction_that_compared_a_lost_value() {
     member.kill();
     corrupt_first_value(&member);
 
-    let mut recovered = Member::new(dir.path(), "recovered");
+    let mut recovered = Member::new(KELSON, dir.path(), "recovered");
     let report =
         text(KELSON, &["recover", member.data.to_str().unwrap(), "--data-dir", recovered.data.to_str().unwrap()]);
     recovered.start("", "new");

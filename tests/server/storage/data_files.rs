@@ -6,9 +6,12 @@ use std::path::{Path, PathBuf};
 use kelson::internal::persist::applied_state::AppliedState;
 use kelson::internal::persist::manifest::{NAMES, StoredManifest};
 use kelson::proto::etcdserverpb as pb;
+use test_support::member::Member;
+use test_support::wait::until;
 
-use crate::common::{put_op, then, until};
-use crate::processes::Member;
+use crate::helpers::KELSON;
+use crate::helpers::clients::Connect;
+use crate::helpers::grpc::{put_op, then};
 
 /// The directory of the data files and the manifest, in a data directory.
 pub const DATA_FILES: &str = "member/state/data";
@@ -49,7 +52,7 @@ async fn compact(member: &Member, revision: i64, physical: bool) {
 /// Starts a member with several data files and a purged WAL, so that every start needs the files.
 async fn member_with_files(dir: &Path) -> Member {
     let flags = ["--hot-bytes=64KiB", "--snapshot-log-bytes=50000", "--snapshot-catchup-entries=1"];
-    let mut member = Member::new(dir, "m").with(&flags.map(str::to_owned));
+    let mut member = Member::new(KELSON, dir, "m").with_flags(&flags);
     member.start("", "new");
     member.ready().await;
     write_keys(&member, "0").await;

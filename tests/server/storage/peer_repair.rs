@@ -6,11 +6,14 @@ use std::path::{Path, PathBuf};
 
 use kelson::proto::etcdserverpb as pb;
 use kelson::proto::peer;
+use test_support::command::run;
+use test_support::member::{Member, start_all};
+use test_support::random::Random;
+use test_support::wait::until;
 
-use crate::common::{put_op, then, until};
-use crate::operator::random::Random;
-use crate::processes::{self, Member};
-use crate::stores::{KELSON, run};
+use crate::helpers::KELSON;
+use crate::helpers::clients::Connect;
+use crate::helpers::grpc::{put_op, then};
 
 const SNAPSHOT: &str = "replaced the corrupt state with a snapshot from a peer";
 const FILES: usize = 3;
@@ -33,9 +36,9 @@ async fn start_filled(dir: &Path, is_encrypted: bool) -> [Member; 3] {
             fs::write(&path, format!("{}A=\n", name.repeat(42))).unwrap();
             flags.push(format!("--encryption-key-file={}", path.display()));
         }
-        Member::new(dir, name).with(&flags)
+        Member::new(KELSON, dir, name).with_flags(&flags)
     });
-    processes::start_all(&mut members).await;
+    start_all(&mut members).await;
     for file in 0..FILES {
         let keys = file * KEYS_PER_FILE..(file + 1) * KEYS_PER_FILE;
         let puts = keys.map(|key| put_op(&key.to_string(), &value(key))).collect();

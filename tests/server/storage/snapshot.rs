@@ -13,27 +13,32 @@ use kelson::internal::storage::etcd_snapshot::{Bucket, Meta, SnapshotWriter};
 use kelson::proto::etcdserverpb as pb;
 use kelson::proto::leasepb::Lease;
 use kelson::proto::{Put, Record};
+use test_support::authority::Authority;
+use test_support::command::{run, text};
+use test_support::etcd::peers;
+use test_support::member::Member;
+use test_support::port::free_url;
+use test_support::scratch::Scratch;
 use tonic::Code;
 
-use crate::authority::Authority;
-use crate::port::free_url;
-use crate::stores::{
-    BUMP, KELSON, LEASE, LEASE_TTL, Member, Scratch, expect_everything, peers, refusal, restored_etcd, run, text,
-};
+use crate::helpers::KELSON;
+use crate::helpers::clients::Connect;
+use crate::helpers::dataset::{BUMP, LEASE, LEASE_TTL, expect_everything, restored_etcd};
+use crate::helpers::processes::refusal;
 
 #[tokio::test]
 async fn restored_snapshot_has_all_data_and_survives_restarts() {
     let scratch = Scratch::new();
     let (file, old, new) = (scratch.path("s.db"), scratch.path("old"), scratch.path("new"));
-    let member = Member::start(KELSON, &old, None).await;
-    let client = member.client().await;
+    let mut member = Member::on_data_dir(KELSON, &old).started().await;
+    let client = member.connect().await;
     client.fill().await;
     let (before, term) = (client.see().await, client.term().await);
     expect_everything(&before);
-    let saved = text(KELSON, &["snapshot", "save", &file, "--endpoints", &member.url]);
+    let saved = text(KELSON, &["snapshot", "save", &file, "--endpoints", &member.client_url]);
     assert_eq!(saved, format!("Snapshot saved at {file}\nServer version 3.7.0\n"));
     assert!(!Path::new(&format!("{file}.part")).exists());
-    member.stop();
+    member.stop().await;
 
     // The restore flags set the member's identity, so they need not be repeated at startup.
     let peer = free_url();
@@ -43,19 +48,19 @@ async fn restored_snapshot_has_all_data_and_survives_restarts() {
     fs::create_dir(&new).unwrap();
     let restored = text(KELSON, &[&["snapshot", "restore", &file, "--data-dir", &new], &flags[..]].concat());
     assert!(restored.contains(&format!("revision {}", before.revision)), "{restored}");
-    let member = Member::start(KELSON, &new, None).await;
-    let client = member.client().await;
+    let mut member = Member::on_data_dir(KELSON, &new).started().await;
+    let client = member.connect().await;
     assert_eq!(client.see().await, before);
     assert!(client.term().await > term);
     client.goes_on_behind(before.revision).await;
     let after = client.see().await;
     // Restart once after a graceful shutdown and once after a kill.
-    member.stop();
-    let member = Member::start(KELSON, &new, None).await;
-    assert_eq!(member.client().await.see().await, after);
+    member.stop().await;
+    let member = Member::on_data_dir(KELSON, &new).started().await;
+    assert_eq!(member.connect().await.see().await, after);
     drop(member);
-    let member = Member::start(KELSON, &new, None).await;
-    assert_eq!(member.client().await.see().await, after);
+    let member = Member::on_data_dir(KELSON, &new).started().await;
+    assert_eq!(member.connect().await.see().await, after);
 
     let elsewhere = scratch.path("elsewhere");
     text(KELSON, &["snapshot", "restore", &file, "--data-dir", &elsewhere, "--wal-dir", &wal]);
@@ -67,13 +72,13 @@ async fn etcd_snapshot_restores_into_kelson() {
     let Some(peers) = peers() else { return };
     let scratch = Scratch::new();
     let (file, old, new) = (scratch.path("s.db"), scratch.path("old"), scratch.path("new"));
-    let etcd = Member::start(peers.join("etcd"), &old, None).await;
-    let client = etcd.client().await;
+    let mut etcd = Member::on_data_dir(peers.join("etcd"), &old).started().await;
+    let client = etcd.connect().await;
     client.fill().await;
     let before = client.see().await;
     expect_everything(&before);
-    text(peers.join("etcdctl"), &["--endpoints", &etcd.url, "snapshot", "save", &file]);
-    etcd.stop();
+    text(peers.join("etcdctl"), &["--endpoints", &etcd.client_url, "snapshot", "save", &file]);
+    etcd.stop().await;
 
     let earlier = (before.revision - 3).to_string();
     for format in ["simple", "table", "json", "fields"] {
@@ -90,8 +95,8 @@ async fn etcd_snapshot_restores_into_kelson() {
     assert!(refusal(&["snapshot", "hashkv", &file, "--rev=1"]).contains("required revision has been compacted"));
     assert!(refusal(&["snapshot", "hashkv", &file, "--rev=9999"]).contains("required revision is a future revision"));
     text(KELSON, &["snapshot", "restore", &file, "--data-dir", &new]);
-    let member = Member::start(KELSON, &new, None).await;
-    let client = member.client().await;
+    let member = Member::on_data_dir(KELSON, &new).started().await;
+    let client = member.connect().await;
     assert_eq!(client.see().await, before);
     client.goes_on_behind(before.revision).await;
     drop(member);
@@ -101,8 +106,8 @@ async fn etcd_snapshot_restores_into_kelson() {
     let refused = refusal(&["snapshot", "restore", &db, "--data-dir", &bare]);
     assert!(refused.contains(&db) && refused.contains("--skip-hash-check"), "{refused}");
     text(KELSON, &["snapshot", "restore", &db, "--data-dir", &bare, "--skip-hash-check"]);
-    let member = Member::start(KELSON, &bare, None).await;
-    assert_eq!(member.client().await.see().await, before);
+    let member = Member::on_data_dir(KELSON, &bare).started().await;
+    assert_eq!(member.connect().await.see().await, before);
 }
 
 #[tokio::test]
@@ -110,28 +115,28 @@ async fn kelson_snapshot_restores_into_etcd() {
     let Some(peers) = peers() else { return };
     let scratch = Scratch::new();
     let (file, old, new) = (scratch.path("s.db"), scratch.path("old"), scratch.path("new"));
-    let member = Member::start(KELSON, &old, None).await;
-    let client = member.client().await;
+    let member = Member::on_data_dir(KELSON, &old).started().await;
+    let client = member.connect().await;
     client.fill().await;
     let before = client.see().await;
-    text(peers.join("etcdctl"), &["--endpoints", &member.url, "snapshot", "save", &file]);
+    text(peers.join("etcdctl"), &["--endpoints", &member.client_url, "snapshot", "save", &file]);
     drop(member);
     for format in ["simple", "table", "json", "fields"] {
         let status = ["snapshot", "status", &file, "-w", format];
         assert_eq!(text(KELSON, &status), text(peers.join("etcdutl"), &status));
     }
     let etcd = restored_etcd(&peers, &file, &new, &[]).await;
-    let client = etcd.client().await;
+    let client = etcd.connect().await;
     assert_eq!(client.see().await, before);
     client.goes_on_behind(before.revision).await;
 
     // Restore into kelson again. The kelson bucket that etcd has preserved is now stale.
     let after = client.see().await;
     let (again, third) = (scratch.path("again.db"), scratch.path("third"));
-    text(KELSON, &["snapshot", "save", &again, "--endpoints", &etcd.url]);
+    text(KELSON, &["snapshot", "save", &again, "--endpoints", &etcd.client_url]);
     text(KELSON, &["snapshot", "restore", &again, "--data-dir", &third]);
-    let member = Member::start(KELSON, &third, None).await;
-    assert_eq!(member.client().await.see().await, after);
+    let member = Member::on_data_dir(KELSON, &third).started().await;
+    assert_eq!(member.connect().await.see().await, after);
 }
 
 #[tokio::test]
@@ -139,24 +144,24 @@ async fn bump_revision_matches_etcdutl() {
     let Some(peers) = peers() else { return };
     let scratch = Scratch::new();
     let (file, old) = (scratch.path("s.db"), scratch.path("old"));
-    let member = Member::start(KELSON, &old, None).await;
-    member.client().await.fill().await;
-    text(KELSON, &["snapshot", "save", &file, "--endpoints", &member.url]);
+    let member = Member::on_data_dir(KELSON, &old).started().await;
+    member.connect().await.fill().await;
+    text(KELSON, &["snapshot", "save", &file, "--endpoints", &member.client_url]);
     drop(member);
     let bump = ["--bump-revision", &BUMP.to_string(), "--mark-compacted"];
     let etcd = restored_etcd(&peers, &file, &scratch.path("etcd"), &bump).await;
-    let theirs = etcd.client().await.see().await;
+    let theirs = etcd.connect().await.see().await;
     let (bumped, ours, again) = (scratch.path("bumped.db"), scratch.path("ours"), scratch.path("again"));
-    text(KELSON, &["snapshot", "save", &bumped, "--endpoints", &etcd.url]);
+    text(KELSON, &["snapshot", "save", &bumped, "--endpoints", &etcd.client_url]);
     drop(etcd);
     text(KELSON, &[&["snapshot", "restore", &file, "--data-dir", &ours], &bump[..]].concat());
-    let member = Member::start(KELSON, &ours, None).await;
-    assert_eq!(member.client().await.see().await, theirs);
+    let member = Member::on_data_dir(KELSON, &ours).started().await;
+    assert_eq!(member.connect().await.see().await, theirs);
     drop(member);
     // etcdutl bumps the revision with a keyless record, which kelson must also read.
     text(KELSON, &["snapshot", "restore", &bumped, "--data-dir", &again]);
-    let member = Member::start(KELSON, &again, None).await;
-    assert_eq!(member.client().await.see().await, theirs);
+    let member = Member::on_data_dir(KELSON, &again).started().await;
+    assert_eq!(member.connect().await.see().await, theirs);
 }
 
 #[tokio::test]
@@ -167,7 +172,7 @@ async fn users_and_roles_round_trip_through_snapshots() {
         (scratch.path("s.db"), scratch.path("old"), scratch.path("ours"), scratch.path("back"));
     let etcdctl = |member: &Member, args: &[&str]| {
         // On a busy machine, bcrypt outlasts the default timeouts.
-        let flags = ["--endpoints", &member.url, "--dial-timeout=60s", "--command-timeout=60s"];
+        let flags = ["--endpoints", &member.client_url, "--dial-timeout=60s", "--command-timeout=60s"];
         let output = run(peers.join("etcdctl"), &[&flags, args].concat());
         (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned())
     };
@@ -179,7 +184,7 @@ async fn users_and_roles_round_trip_through_snapshots() {
         let [users, role] = [&["user", "get", "u"][..], &["role", "get", "r"]];
         (etcdctl(member, &[&root[..], users].concat()), etcdctl(member, &[&root[..], role].concat()))
     };
-    let etcd = Member::start(peers.join("etcd"), &old, None).await;
+    let etcd = Member::on_data_dir(peers.join("etcd"), &old).started().await;
     for args in [
         &["user", "add", "root:secret"][..],
         &["user", "add", "u:u's"],
@@ -195,7 +200,7 @@ async fn users_and_roles_round_trip_through_snapshots() {
     drop(etcd);
     let restored = text(KELSON, &["snapshot", "restore", &file, "--data-dir", &ours]);
     assert!(restored.contains("2 users, 2 roles"), "{restored}");
-    let member = Member::start(KELSON, &ours, None).await;
+    let member = Member::on_data_dir(KELSON, &ours).started().await;
     assert_eq!(see(&member), theirs);
     fs::remove_file(&file).unwrap();
     assert!(etcdctl(&member, &[&root[..], &["snapshot", "save", &file]].concat()).0);
@@ -237,8 +242,8 @@ async fn revision_term_and_index_continue_from_snapshot() {
     let (file, plain, bumped) = (scratch.path("s.db"), scratch.path("plain"), scratch.path("bumped"));
     write(&file, |_| ());
     text(KELSON, &["snapshot", "restore", &file, "--data-dir", &plain]);
-    let member = Member::start(KELSON, &plain, None).await;
-    let client = member.client().await;
+    let member = Member::on_data_dir(KELSON, &plain).started().await;
+    let client = member.connect().await;
     assert_eq!(client.all_at(0).await.unwrap().count, 2);
     assert_eq!(client.put("c", b"v", 0).await, 5);
     let status = client.maintenance().status(pb::StatusRequest {}).await.unwrap().into_inner();
@@ -250,8 +255,8 @@ async fn revision_term_and_index_continue_from_snapshot() {
 
     let bump = ["--bump-revision", "100", "--mark-compacted"];
     text(KELSON, &[&["snapshot", "restore", &file, "--data-dir", &bumped], &bump[..]].concat());
-    let member = Member::start(KELSON, &bumped, None).await;
-    let client = member.client().await;
+    let member = Member::on_data_dir(KELSON, &bumped).started().await;
+    let client = member.connect().await;
     let all = client.all_at(0).await.unwrap();
     assert_eq!((all.header.unwrap().revision, all.count, all.kvs[1].mod_revision()), (104, 2, 3));
     assert_eq!(client.all_at(4).await.unwrap_err().code(), Code::OutOfRange, "compacted");
@@ -344,9 +349,13 @@ async fn snapshot_save_supports_tls_and_auth_like_etcdctl() {
         ["--trusted-ca-file", &ca],
         ["--client-cert-auth", "--log-level=error"],
     ];
-    let member = Member::start_with(KELSON, &scratch.path("data"), None, Some(&secure), &flags.concat()).await;
-    member.client().await.fill().await;
-    member.client().await.let_in_only("root", "secret").await;
+    let member = Member::on_data_dir(KELSON, scratch.path("data"))
+        .with_second_client_url(&secure)
+        .with_flags(&flags.concat())
+        .started()
+        .await;
+    member.connect().await.fill().await;
+    member.connect().await.let_in_only("root", "secret").await;
 
     let file = scratch.path("s.db");
     let save = ["snapshot", "save", &file, "--endpoints", &secure, "--cacert", &ca];

@@ -8,7 +8,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
 
-use crate::processes::{KELSON, Member};
+use test_support::member::Member;
+
+use crate::helpers::KELSON;
+use crate::helpers::clients::Connect;
 
 const WATERMARK: &str = "member/state/wal-watermark";
 
@@ -53,7 +56,7 @@ pub async fn assert_refused(member: &mut Member) -> String {
 
 /// Starts a member that never purges its WAL.
 async fn started(root: &Path) -> Member {
-    let mut member = Member::new(root, "m").with(&["--snapshot-log-bytes=1000000000".to_owned()]);
+    let mut member = Member::new(KELSON, root, "m").with_flags(&["--snapshot-log-bytes=1000000000"]);
     member.start("", "new");
     member.ready().await;
     member
@@ -84,7 +87,7 @@ async fn a_missing_newest_segment_is_refused_and_recover_has_every_write() {
     wal_files(&member, "outline").iter().for_each(|path| fs::remove_file(path).unwrap());
     assert!(assert_refused(&mut member).await.contains("has applied"));
 
-    let mut recovered = Member::new(root.path(), "recovered");
+    let mut recovered = Member::new(KELSON, root.path(), "recovered");
     let (is_done, report) = tool(&member, &["recover"], &["--data-dir".as_ref(), recovered.data.as_ref()]);
     assert!(is_done && report.contains(&format!("revision {revision},")), "{report}");
     recovered.start("", "new");

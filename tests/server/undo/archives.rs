@@ -10,19 +10,21 @@ use kelson::internal::backup::catalog::{BaseBackup, Catalog, RestorePoint, Timel
 use kelson::internal::backup::restore::restore_to;
 use kelson::internal::backup::store::DirectoryStore;
 use kelson::internal::backup::{self, timestamp};
+use test_support::wait::until;
 
 use super::{Shell, compact, contents, expect, products, write};
-use crate::common::{Member, until};
+use crate::backup::export;
+use crate::helpers::test_server::TestServer;
 
 pub(super) fn timeline(dir: &Path) -> Option<Timeline> {
     Catalog::read(&DirectoryStore::new(dir, DiskReserve::Off)).ok()?.timelines.pop()
 }
 
 /// Writes revisions 2 to 6, each compacted at once and backed up in a segment of its own.
-pub(super) async fn backed_up_member(dir: &Path, mut config: Config) -> Member {
+pub(super) async fn backed_up_member(dir: &Path, mut config: Config) -> TestServer {
     config.backup.dir = Some(dir.to_owned());
     config.backup.log_interval = Duration::from_millis(20);
-    let member = Member::start_with(config).await;
+    let member = TestServer::start_with(config).await;
     until("a base backup", async || timeline(dir).is_some_and(|timeline| !timeline.bases.is_empty())).await;
     for (step, revision) in ["/a=1", "/a=2", "/b=1", "-/a", "/c=1"].into_iter().zip(2..) {
         write(&member, step).await;
@@ -99,7 +101,7 @@ async fn a_plan_fixes_a_relative_time() {
 async fn a_stalled_or_abandoned_timeline_is_not_applied_unseen() {
     let dir = tempfile::tempdir().unwrap();
     backed_up_member(dir.path(), Config::for_test()).await.shutdown().await;
-    let member = Member::start_with(Config::for_test()).await;
+    let member = TestServer::start_with(Config::for_test()).await;
     write(&member, "/a=1 /a=2 /a=3 /a=4 /a=5 /a=6").await;
     let shell = Shell::new(&member.endpoint);
     let undo = format!("undo --prefix / --apply --allow-other-cluster --from {} --to", dir.path().display());
@@ -117,7 +119,7 @@ async fn foreign_and_corrupt_backups_are_rejected() {
     backed_up_member(dir.path(), Config::for_test()).await.shutdown().await;
     let mut config = Config::for_test();
     config.initial_cluster_token = "other".into();
-    let other = Member::start_with(config).await;
+    let other = TestServer::start_with(config).await;
     let (shell, from) = (Shell::new(&other.endpoint), format!("--from {}", dir.path().display()));
     let undo = format!("undo --prefix / --to 4 --apply {from}");
     shell.expect(&undo, 1, "another cluster (the IDs differ)").await;
@@ -135,7 +137,7 @@ async fn history_reports_a_gap_and_continues_from_the_next_base() {
     let dir = tempfile::tempdir().unwrap();
     backed_up_member(dir.path(), Config::for_test()).await.shutdown().await;
     let (from, file) = (dir.path().to_str().unwrap(), dir.path().join("base"));
-    let restored = crate::backup::export(dir.path(), RestorePoint::Newest, &file);
+    let restored = export(dir.path(), RestorePoint::Newest, &file);
     let name = BaseBackup::name(&restored.timeline, restored.unix_millis, 6, restored.state.index());
     fs::rename(file, dir.path().join(name)).unwrap();
     let segment = timeline(dir.path()).unwrap().segments.into_iter().find(|segment| segment.revision == 3).unwrap();
@@ -146,7 +148,7 @@ async fn history_reports_a_gap_and_continues_from_the_next_base() {
 
 #[tokio::test]
 async fn snapshot_files_reach_compacted_revisions() {
-    let other = Member::start().await;
+    let other = TestServer::start().await;
     for (shell, member) in products().await {
         write(&member, "/a=1 /a=2 /b=1 -/b other=1").await;
         compact(&member, 3).await;

@@ -7,11 +7,11 @@ use std::process::Command;
 
 use kelson::Config;
 use kelson::internal::backup::timestamp;
+use test_support::bucket_server::{BucketServer, Quirks};
+use test_support::wait::until;
 
 use super::archives::{backed_up_member, timeline};
 use super::{Shell, compact, contents, expect, metric, write};
-use crate::bucket_server::{BucketServer, Quirks};
-use crate::common::until;
 
 fn upload(dir: &Path) -> BucketServer {
     let server = BucketServer::start(1);

@@ -4,10 +4,12 @@
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
+use test_support::skip;
 
 use super::{Shell, expect, products};
-use crate::common::{Member, delete, range};
-use crate::processes::{KELSON, skip};
+use crate::helpers::KELSON;
+use crate::helpers::grpc::{delete, range};
+use crate::helpers::test_server::TestServer;
 
 const NAMESPACE: &str = "/registry/namespaces/shop";
 
@@ -70,7 +72,7 @@ async fn a_namespace_is_written_after_its_objects_and_each_object_after_its_owne
 
 #[tokio::test]
 async fn objects_are_readable_on_a_terminal_and_unchanged_in_a_pipe() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let shell = Shell::new(&member.endpoint);
     for name in ["old", "new"] {
         let secret =

@@ -15,11 +15,14 @@ use kelson::proto::etcdserverpb as pb;
 use kelson::testing::Cluster;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use test_support::etcd::tool;
+use test_support::skip;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::common::{Member, delete, put, put_op, range, then};
-use crate::processes::{KELSON, skip, tool};
+use crate::helpers::KELSON;
+use crate::helpers::grpc::{delete, put, put_op, range, then};
+use crate::helpers::test_server::TestServer;
 
 /// Runs commands against one endpoint, in a home directory of their own.
 struct Shell {
@@ -60,17 +63,17 @@ async fn expect(mut command: Command, code: i32, part: &str) -> String {
     stdout
 }
 
-async fn products() -> Vec<(Shell, Member)> {
-    let mut members = vec![Member::start_with(Config::for_test()).await];
+async fn products() -> Vec<(Shell, TestServer)> {
+    let mut members = vec![TestServer::start_with(Config::for_test()).await];
     match tool("etcd") {
-        Some(etcd) => members.push(Member::start_etcd(&etcd).await),
+        Some(etcd) => members.push(TestServer::start_etcd(&etcd).await),
         None => skip("etcd is not installed"),
     }
     members.into_iter().map(|member| (Shell::new(&member.endpoint), member)).collect()
 }
 
 /// Runs steps such as `key=value` and `-key`, one revision each. The first revision is 2.
-async fn write(member: &Member, steps: &str) {
+async fn write(member: &TestServer, steps: &str) {
     for step in steps.split(' ') {
         match step.split_once('=') {
             Some((key, value)) => assert!(member.put(key, value).await > 1),
@@ -79,7 +82,7 @@ async fn write(member: &Member, steps: &str) {
     }
 }
 
-async fn contents(member: &Member) -> String {
+async fn contents(member: &TestServer) -> String {
     let kvs = member.range(range("\0", "\0")).await.kvs;
     kvs.iter()
         .map(|kv| format!("{}={}", kv.key().escape_ascii(), kv.value().escape_ascii()))
@@ -87,12 +90,12 @@ async fn contents(member: &Member) -> String {
         .join(" ")
 }
 
-async fn compact(member: &Member, revision: i64) {
+async fn compact(member: &TestServer, revision: i64) {
     member.kv().compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
 }
 
 /// Sums the samples whose name and labels start with `name`.
-async fn metric(member: &Member, name: &str) -> f64 {
+async fn metric(member: &TestServer, name: &str) -> f64 {
     let mut stream = TcpStream::connect(member.endpoint.trim_start_matches("http://")).await.unwrap();
     stream.write_all(b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n").await.unwrap();
     let mut text = String::new();
@@ -104,7 +107,7 @@ async fn metric(member: &Member, name: &str) -> f64 {
 #[tokio::test]
 async fn history_opens_no_watch_on_a_large_etcd_unless_allowed() {
     let Some(etcd) = tool("etcd") else { return skip("etcd is not installed") };
-    let member = Member::start_etcd(&etcd).await;
+    let member = TestServer::start_etcd(&etcd).await;
     let shell = Shell::new(&member.endpoint);
     write(&member, "a=1 -a").await;
     for _ in 0..140 {
@@ -137,7 +140,7 @@ async fn history_of_a_prefix_lists_every_key_of_a_revision() {
 
 #[tokio::test]
 async fn a_prefix_without_keys_is_not_reported_as_unchanged() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let shell = Shell::new(&member.endpoint);
     write(&member, "/a=1").await;
     shell.expect("undo --prefix /a --to 2", 0, "no key differs").await;
@@ -147,7 +150,7 @@ async fn a_prefix_without_keys_is_not_reported_as_unchanged() {
 
 #[tokio::test]
 async fn a_single_key_is_restored_without_the_keys_that_begin_with_it() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let shell = Shell::new(&member.endpoint);
     write(&member, "/a=1 /ab=1 -/a /ab=2").await;
     shell.expect("undo /a --to 3", 0, "Planned: restore 1\n").await;
@@ -161,7 +164,7 @@ async fn a_single_key_is_restored_without_the_keys_that_begin_with_it() {
 async fn a_rate_limit_slows_an_undo_down() {
     let mut config = Config::for_test();
     config.rate_limits.by_address = 20;
-    let member = Member::start_with(config).await;
+    let member = TestServer::start_with(config).await;
     member.kv().txn(then((0..50).map(|key| put_op(&format!("/{key}"), "1")).collect())).await.unwrap();
     member.kv().delete_range(delete("/", "0")).await.unwrap();
     Shell::new(&member.endpoint).expect("undo --prefix / --to 2 --apply", 0, "Applied: restore 50\n").await;
@@ -229,7 +232,7 @@ async fn writes_after_the_plan_survive_apply_and_resume() {
 }
 
 /// Runs `line` through a relay that holds the first write of `original` back during `race`.
-async fn expect_with_race(member: &Member, line: &str, race: impl AsyncFnOnce(), code: i32, part: &str) {
+async fn expect_with_race(member: &TestServer, line: &str, race: impl AsyncFnOnce(), code: i32, part: &str) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let shell = Shell::new(&listener.local_addr().unwrap().to_string());
     let relay = async {
@@ -309,7 +312,7 @@ async fn values_near_the_request_limit_are_written_or_listed() {
 
 #[tokio::test]
 async fn binary_keys_are_restored_and_escaped() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let shell = Shell::new(&member.endpoint);
     member.kv().put(pb::PutRequest { key: b"\xff\x1b[2J"[..].into(), ..put("", "\r\u{9b}\u{202e}") }).await.unwrap();
     let before = contents(&member).await;
@@ -322,7 +325,7 @@ async fn binary_keys_are_restored_and_escaped() {
 
 #[tokio::test]
 async fn bad_arguments_and_a_closed_stdout_change_nothing() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let shell = Shell::new(&member.endpoint);
     write(&member, "/a=1 /a=2 -/a").await;
     compact(&member, 3).await;

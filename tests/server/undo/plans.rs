@@ -5,11 +5,13 @@ use std::io::{self, Write};
 
 use kelson::Config;
 use serde_json::{Value, json};
+use test_support::etcd::tool;
+use test_support::skip;
+use test_support::wait::until;
 
 use super::archives::{backed_up_member, timeline};
 use super::{Shell, compact, contents, expect, metric, write};
-use crate::common::{Member, until};
-use crate::processes::{skip, tool};
+use crate::helpers::test_server::TestServer;
 
 const DAY_MILLIS: u64 = 86_400_000;
 /// A plan with details, as this build stores it. It is finished, and covers the prefix `/`.
@@ -33,7 +35,7 @@ fn move_plans_in_time(shell: &Shell, change: fn(u64) -> u64) {
 
 #[tokio::test]
 async fn an_unapplied_plan_stops_a_mistyped_command() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let shell = Shell::new(&member.endpoint);
     write(&member, "/app/a=1 /apple=1 /b=1 -/app/a /apple=2 -/b").await;
     shell.expect("undo --prefix /app/ --to 4", 0, "Planned: restore 1").await;
@@ -58,7 +60,7 @@ async fn an_unapplied_plan_stops_a_mistyped_command() {
 
 #[tokio::test]
 async fn a_finished_plan_restores_nothing() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let shell = Shell::new(&member.endpoint);
     write(&member, "/a=1 -/a").await;
     shell.expect("undo --prefix / --to 2", 0, "").await;
@@ -104,7 +106,7 @@ async fn a_relative_time_does_not_move_when_its_plan_is_named() {
 
 #[tokio::test]
 async fn a_confirmed_plan_loads_its_source_once_and_keeps_later_changes() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let shell = Shell::new(&member.endpoint);
     write(&member, "/a=1 /b=1 /c=1").await;
     shell.expect("ctl snapshot save s.db", 0, "").await;
@@ -134,7 +136,7 @@ async fn a_confirmed_plan_loads_its_source_once_and_keeps_later_changes() {
 #[tokio::test]
 async fn a_plan_after_which_etcd_has_grown_much_needs_permission_to_stall_it() {
     let Some(etcd) = tool("etcd") else { return skip("etcd is not installed") };
-    let member = Member::start_etcd(&etcd).await;
+    let member = TestServer::start_etcd(&etcd).await;
     let shell = Shell::new(&member.endpoint);
     write(&member, "/a=1 -/a").await;
     shell.expect("undo /a --to 2", 0, "").await;

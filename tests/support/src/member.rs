@@ -1,23 +1,34 @@
-//! Runs members as child processes of the built binary, for tests of signals, exit codes, data
-//! directories, ports and multi-process clusters.
+//! Runs a kelson or etcd member as a child process.
 //!
-//! Dropping a [`Member`] kills its process by PID. Its data and log are deleted with the test's
-//! temporary directory.
+//! Create a [`Member`], adjust it with the `with_*` methods, and start it:
+//!
+//! ```text
+//! let member = Member::new(KELSON, root, "a").with_flags(&flags).started().await;
+//! ```
+//!
+//! [`start_all`] bootstraps a cluster. [`Member::start`] does not wait, for a start that must block
+//! or fail. Dropping a member kills its process, and prints the end of its log if the test failed.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use kelson::proto::etcdserverpb as pb;
+use http::uri::PathAndQuery;
 use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+use tonic::client::Grpc;
+use tonic::{Code, Request, Status};
+use tonic_prost::ProstCodec;
 
-use crate::clients::{Client, Route};
-use crate::common::PATIENCE;
-use crate::common::port::free_port;
+use crate::port::free_url;
+use crate::route::Route;
+use crate::wait::PATIENCE;
 
-/// Path of the binary under test.
-pub const KELSON: &str = env!("CARGO_BIN_EXE_kelson");
+/// Timeout for one readiness probe. It is longer than an election.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+const LOG_LINES_SHOWN: usize = 30;
 
 /// A change to the command that starts a member.
 type Prepare = Box<dyn Fn(&mut Command) + Send + Sync>;
@@ -32,9 +43,6 @@ pub struct Member {
     /// Transport settings for clients. If they name a network namespace, the process runs in it
     /// too.
     pub route: Route,
-    log: PathBuf,
-    /// Extra flags passed on every start.
-    flags: Vec<String>,
     /// A reduced open-file limit, if any.
     pub files_max: Option<u64>,
     /// Shell commands to run before the member starts, in a private mount namespace.
@@ -43,84 +51,161 @@ pub struct Member {
     pub environment: Vec<(&'static str, String)>,
     /// Applied last, on every start.
     pub prepare: Prepare,
+    program: PathBuf,
+    log: PathBuf,
+    /// Extra flags passed on every start.
+    flags: Vec<String>,
+    /// If false, the member advertises the default peer URL, and so has the default IDs.
+    advertises_peer_url: bool,
     /// `--initial-cluster` and `--initial-cluster-state` of the last start.
-    beginning: [String; 2],
+    initial: [String; 2],
     child: Option<Child>,
+    /// The root directory, unless the test provides it.
+    temporary_root: Option<TempDir>,
 }
 
 impl Member {
-    /// Creates an unstarted member on free loopback ports.
-    pub fn new(root: &Path, name: &str) -> Self {
-        Self::at(root, name, "http", "http")
-    }
-
-    /// Like [`Self::new`], with the given schemes for the client and peer URLs.
-    pub fn at(root: &Path, name: &str, client: &str, peer: &str) -> Self {
-        let [client_port, peer_port] = [free_port(), free_port()];
+    /// Creates an unstarted member on free loopback ports, with its data and log in `root`.
+    pub fn new(program: impl AsRef<Path>, root: &Path, name: &str) -> Self {
         Self {
             name: name.to_owned(),
-            client_url: format!("{client}://127.0.0.1:{client_port}"),
-            peer_url: format!("{peer}://127.0.0.1:{peer_port}"),
+            client_url: free_url(),
+            peer_url: free_url(),
             data: root.join(format!("{name}.data")),
             route: Route::default(),
-            log: root.join(format!("{name}.log")),
-            flags: Vec::new(),
             files_max: None,
             mounts: None,
             environment: Vec::new(),
             prepare: Box::new(|_| ()),
-            beginning: Default::default(),
+            program: program.as_ref().to_owned(),
+            log: root.join(format!("{name}.log")),
+            flags: Vec::new(),
+            advertises_peer_url: true,
+            initial: Default::default(),
             child: None,
+            temporary_root: None,
         }
     }
 
-    /// Creates an unstarted member that runs in `namespace` and listens for peers on `address`.
-    pub fn within(root: &Path, name: &str, namespace: &str, address: &str) -> Self {
-        let mut member = Self::new(root, name);
-        member.client_url = "http://127.0.0.1:2379".to_owned();
-        member.peer_url = format!("http://{address}:2380");
-        member.route.namespace = Some(namespace.to_owned());
+    /// Like [`Self::new`], in a directory that is deleted with the member.
+    pub fn temporary(program: impl AsRef<Path>, name: &str) -> Self {
+        let root = tempfile::tempdir().unwrap();
+        let mut member = Self::new(program, root.path(), name);
+        member.temporary_root = Some(root);
         member
     }
 
+    /// Creates an unstarted member for a directory that passes between members and tools. It has
+    /// the default name. kelson also has the default IDs, as after a restore without flags.
+    pub fn on_data_dir(program: impl AsRef<Path>, data: impl AsRef<Path>) -> Self {
+        let mut member = Self::temporary(program, "default").with_data_dir(data);
+        member.advertises_peer_url = member.is_etcd();
+        member
+    }
+
+    pub fn with_data_dir(mut self, data: impl AsRef<Path>) -> Self {
+        self.data = data.as_ref().to_owned();
+        self
+    }
+
+    /// Sets the working directory of the process.
+    pub fn with_current_dir(mut self, directory: &Path) -> Self {
+        let directory = directory.to_owned();
+        self.prepare = Box::new(move |command| {
+            command.current_dir(&directory);
+        });
+        self
+    }
+
+    /// Sets the peer URL. A restored etcd needs the one that it was restored with.
+    pub fn with_peer_url(mut self, url: &str) -> Self {
+        self.peer_url = url.to_owned();
+        self
+    }
+
+    /// Also serves clients at `url`.
+    pub fn with_second_client_url(self, url: &str) -> Self {
+        let urls = format!("{},{url}", self.client_url);
+        self.with_flags(&["--listen-client-urls", &urls, "--advertise-client-urls", &urls])
+    }
+
+    /// Sets the schemes of the client and peer URLs.
+    pub fn with_schemes(mut self, client: &str, peer: &str) -> Self {
+        self.client_url = self.client_url.replace("http:", &format!("{client}:"));
+        self.peer_url = self.peer_url.replace("http:", &format!("{peer}:"));
+        self
+    }
+
+    /// Runs the member in the network namespace `namespace`, where its peers reach it at `address`.
+    pub fn with_namespace(mut self, namespace: &str, address: &str) -> Self {
+        self.client_url = "http://127.0.0.1:2379".to_owned();
+        self.peer_url = format!("http://{address}:2380");
+        self.route.namespace = Some(namespace.to_owned());
+        self
+    }
+
     /// Adds command-line flags.
-    pub fn with(mut self, flags: &[String]) -> Self {
-        self.flags.extend_from_slice(flags);
+    pub fn with_flags(mut self, flags: &[impl AsRef<str>]) -> Self {
+        self.flags.extend(flags.iter().map(|flag| flag.as_ref().to_owned()));
         self
     }
 
     /// Keeps listening on the current peer URL if `peer_url` is changed afterwards.
     pub fn with_listen_url_kept(self) -> Self {
         let flag = format!("--listen-peer-urls={}", self.peer_url);
-        self.with(&[flag])
+        self.with_flags(&[flag])
+    }
+
+    fn is_etcd(&self) -> bool {
+        self.program.ends_with("etcd")
+    }
+
+    /// Starts the member as a cluster of one, and waits until it serves requests.
+    pub async fn started(mut self) -> Self {
+        self.start_alone();
+        self.serving().await
+    }
+
+    /// Starts a cluster of one that must exit with an error, and returns its log.
+    pub async fn start_failure(mut self) -> String {
+        self.start_alone();
+        let (code, log) = self.ended().await;
+        assert_ne!(code, Some(0), "{log}");
+        log
+    }
+
+    /// Starts the member as a cluster of one.
+    pub fn start_alone(&mut self) {
+        let cluster = if self.advertises_peer_url { initial_cluster([&*self]) } else { String::new() };
+        self.start(&cluster, "new");
     }
 
     /// Starts the member with the given `--initial-cluster` and `--initial-cluster-state`. An empty
     /// `cluster` omits both flags.
     pub fn start(&mut self, cluster: &str, state: &str) {
-        self.beginning = [cluster.to_owned(), state.to_owned()];
+        self.initial = [cluster.to_owned(), state.to_owned()];
         self.restart();
     }
 
     /// Starts the member with the same flags as last time.
     pub fn restart(&mut self) {
         assert!(self.child.is_none(), "{} runs", self.name);
-        let [cluster, state] = &self.beginning;
+        let [cluster, state] = &self.initial;
         let log = File::create(&self.log).unwrap();
         let mut command = match (&self.route.namespace, self.files_max) {
-            (None, None) => self.mounts.as_ref().map_or(Command::new(KELSON), |mounts| {
+            (None, None) => self.mounts.as_ref().map_or(Command::new(&self.program), |mounts| {
                 let mut command = Command::new("unshare");
-                command.args(["--mount", "sh", "-ec", &format!("{mounts}; exec \"$0\" \"$@\""), KELSON]);
+                command.args(["--mount", "sh", "-ec", &format!("{mounts}; exec \"$0\" \"$@\"")]).arg(&self.program);
                 command
             }),
             (None, Some(files)) => {
                 let mut command = Command::new("sh");
-                command.args(["-c", &format!("ulimit -n {files} && exec \"$0\" \"$@\""), KELSON]);
+                command.args(["-c", &format!("ulimit -n {files} && exec \"$0\" \"$@\"")]).arg(&self.program);
                 command
             }
             (Some(namespace), _) => {
                 let mut command = Command::new("ip");
-                command.args(["netns", "exec", namespace, KELSON]);
+                command.args(["netns", "exec", namespace]).arg(&self.program);
                 command
             }
         };
@@ -131,37 +216,76 @@ impl Member {
             .args(["--name", &self.name, "--data-dir"])
             .arg(&self.data)
             .args(["--listen-client-urls", &self.client_url, "--advertise-client-urls", &self.client_url])
-            .args(["--listen-peer-urls", &self.peer_url, "--initial-advertise-peer-urls", &self.peer_url])
-            .args(&self.flags)
-            .stdout(Stdio::null())
-            .stderr(log);
+            .args(["--listen-peer-urls", &self.peer_url]);
+        if self.advertises_peer_url {
+            command.args(["--initial-advertise-peer-urls", &self.peer_url]);
+        }
+        command.args(&self.flags).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         if !cluster.is_empty() {
             command.args(["--initial-cluster", cluster, "--initial-cluster-state", state]);
         }
         (self.prepare)(&mut command);
-        self.child = Some(command.spawn().unwrap());
+        self.child = Some(command.spawn().unwrap_or_else(|error| panic!("cannot start {command:?}: {error}")));
     }
 
-    /// Returns a client connected only to this member.
-    pub fn client(&self) -> Client {
-        Client::new(&[self])
-    }
-
-    /// Waits until the member is ready to serve client requests.
+    /// Waits until the member has logged that it is ready, and responds to `Status`.
     pub async fn ready(&mut self) {
-        let client = self.client();
-        // `Status` succeeds before this line is logged, when the member may not have published its
-        // name yet.
-        let serves = "ready to serve client requests";
-        let answers = async {
-            while client.status(0).await.is_err() || !self.log().contains(serves) {
-                let ended = self.child.as_mut().expect("it was started").try_wait().unwrap();
-                assert!(ended.is_none(), "{} ended with {ended:?}:\n{}", self.name, self.log());
-                tokio::time::sleep(Duration::from_millis(50)).await;
+        let waiting = async {
+            // `Status` succeeds before this line is logged, when the member may not have published
+            // its name yet.
+            while self.probe("/etcdserverpb.Maintenance/Status", "").await.is_err()
+                || !self.log().contains("ready to serve client requests")
+            {
+                self.pause_while_running().await;
             }
         };
-        let answered = tokio::time::timeout(PATIENCE, answers).await;
-        assert!(answered.is_ok(), "{} does not answer:\n{}", self.name, self.log());
+        let result = tokio::time::timeout(PATIENCE, waiting).await;
+        assert!(result.is_ok(), "{} is not ready:\n{}", self.name, self.log());
+    }
+
+    /// Waits until the member serves a linearizable read. Unlike [`Self::ready`], this needs a
+    /// leader, and works with authentication and at any log level.
+    pub async fn serving(mut self) -> Self {
+        // With auth enabled, a ready member rejects anonymous requests with `InvalidArgument`.
+        let is_unready = |status: Status| status.code() != Code::InvalidArgument;
+        let waiting = async {
+            while self.probe("/etcdserverpb.KV/Range", "x").await.is_err_and(is_unready) {
+                self.pause_while_running().await;
+            }
+        };
+        let result = tokio::time::timeout(PATIENCE, waiting).await;
+        assert!(result.is_ok(), "{} serves no reads:\n{}", self.name, self.log());
+        self
+    }
+
+    /// Calls `method` and discards the response. prost encodes a `String` as field 1 of a message,
+    /// which is the key of a range request.
+    async fn probe(&self, method: &'static str, key: &str) -> Result<(), Status> {
+        let mut client = Grpc::new(self.route.channel(&self.client_url));
+        let call = async {
+            client.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
+            let codec = ProstCodec::<String, ()>::default();
+            client.unary(Request::new(key.to_owned()), PathAndQuery::from_static(method), codec).await.map(drop)
+        };
+        tokio::time::timeout(PROBE_TIMEOUT, call).await.map_err(|_| Status::deadline_exceeded("no response"))?
+    }
+
+    async fn pause_while_running(&mut self) {
+        let status = self.child.as_mut().expect("it was started").try_wait().unwrap();
+        assert!(status.is_none(), "{} exited with {status:?}:\n{}", self.name, self.log());
+        tokio::time::sleep(PROBE_INTERVAL).await;
+    }
+
+    pub fn has_exited(&mut self) -> bool {
+        self.child.as_mut().expect("it was started").try_wait().unwrap().is_some()
+    }
+
+    /// Returns the last lines of the log.
+    pub fn log_tail(&self) -> String {
+        let log = std::fs::read(&self.log).unwrap_or_default();
+        let log = String::from_utf8_lossy(&log);
+        let lines: Vec<_> = log.lines().collect();
+        lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n")
     }
 
     /// Returns the process's peak RSS.
@@ -188,7 +312,8 @@ impl Member {
     pub async fn stop(&mut self) {
         self.signal(Signal::TERM);
         let (code, log) = self.ended().await;
-        assert_eq!(code, Some(0), "{log}");
+        // etcd raises the signal again after its shutdown.
+        assert!(code == Some(0) || self.is_etcd(), "exit code {code:?}:\n{log}");
     }
 
     /// Waits for the process to exit, and returns its exit code and log.
@@ -231,13 +356,9 @@ impl Drop for Member {
                 child.wait().expect("a child can be waited for");
             }
         }
-        if std::thread::panicking()
-            && let Ok(log) = std::fs::read_to_string(&self.log)
-        {
+        if std::thread::panicking() {
             // The test is failing, so print the end of the log before its directory is deleted.
-            let tail: Vec<_> = log.lines().rev().take(30).collect();
-            let tail: Vec<_> = tail.into_iter().rev().collect();
-            eprintln!("--- {}:\n{}", self.name, tail.join("\n"));
+            eprintln!("--- {}:\n{}", self.name, self.log_tail());
         }
     }
 }
@@ -257,46 +378,4 @@ pub async fn start_all(members: &mut [Member]) {
     for member in members {
         member.ready().await;
     }
-}
-
-/// Starts a three-member cluster.
-pub async fn start_three(root: &Path) -> Vec<Member> {
-    let mut members: Vec<_> = ["a", "b", "c"].iter().map(|name| Member::new(root, name)).collect();
-    start_all(&mut members).await;
-    members
-}
-
-/// Waits until all members agree on a leader and returns its index.
-pub async fn leader(members: &[Member]) -> usize {
-    let agreed = async {
-        loop {
-            let statuses = members.iter().map(async |member| member.client().status(0).await.ok());
-            let statuses: Option<Vec<pb::StatusResponse>> =
-                futures_util::future::join_all(statuses).await.into_iter().collect();
-            let place = statuses.and_then(|statuses| {
-                let mut ids = statuses.iter().map(|status| status.header.as_ref().expect("a header").member_id);
-                ids.position(|id| statuses.iter().all(|status| status.leader == id))
-            });
-            match place {
-                Some(place) => return place,
-                None => tokio::time::sleep(Duration::from_millis(50)).await,
-            }
-        }
-    };
-    tokio::time::timeout(PATIENCE, agreed).await.expect("one leader in the end")
-}
-
-/// Prints the reason why a test is skipped.
-pub fn skip(reason: &str) {
-    println!("left out: {reason}");
-}
-
-/// Returns the path of an etcd binary, if it is installed.
-pub fn tool(name: &str) -> Option<PathBuf> {
-    let directory = std::env::var_os("KELSON_PEERS").map(PathBuf::from).or_else(|| {
-        let home = std::env::var_os("HOME")?;
-        Some(PathBuf::from(home).join(".cache/kelson-peers"))
-    });
-    let path = directory?.join(name);
-    path.exists().then_some(path)
 }

@@ -1,6 +1,7 @@
 //! An isolated virtual network for partition tests: one network namespace per machine, connected by
 //! a bridge in another namespace. Requires root and Linux's `ip` command.
 
+use std::io;
 use std::process::Command;
 
 /// A set of bridged network namespaces, deleted on drop.
@@ -69,6 +70,22 @@ impl Drop for Network {
             }
         }
     }
+}
+
+/// Moves the calling thread into a network namespace.
+#[cfg(target_os = "linux")]
+pub(crate) fn enter(name: &str) -> io::Result<()> {
+    use std::os::fd::AsFd;
+
+    use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+
+    let namespace = std::fs::File::open(format!("/var/run/netns/{name}"))?;
+    Ok(move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?)
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn enter(_name: &str) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
 }
 
 fn ip(args: &[&str]) -> Result<(), String> {

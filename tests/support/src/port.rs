@@ -1,9 +1,8 @@
 //! Reserves loopback ports for the servers that tests start.
 
-#![allow(dead_code, reason = "each test file uses its part")]
-
-use kelson::testing::Port;
 use parking_lot::Mutex;
+
+use crate::operator::instance::Port;
 
 static HELD: Mutex<Vec<Port>> = Mutex::new(Vec::new());
 
@@ -11,7 +10,7 @@ static HELD: Mutex<Vec<Port>> = Mutex::new(Vec::new());
 /// on it.
 pub fn free_port() -> u16 {
     let port = Port::reserve().expect("a free port");
-    let number = port.number();
+    let number = port.number;
     HELD.lock().push(port);
     number
 }

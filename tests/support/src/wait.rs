@@ -1,5 +1,5 @@
-//! Waiting for a member's background work. Data files, the index and backups are written by threads
-//! that a busy machine may slow down by any factor, so no fixed timeout fits.
+//! Waits for conditions. A member's background work needs [`until_stalled`]: a busy machine may
+//! slow the threads that write data files and backups by any factor, so no fixed timeout fits.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,11 +7,21 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::{Duration, SystemTime};
 
-use crate::common::PATIENCE;
-
+/// Timeout for any wait. It is long enough for a busy machine, so only a failing test reaches it.
+pub const PATIENCE: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Ends a wait for a member that keeps writing and never reaches the goal.
 const PERIODS_MAX: usize = 15;
+
+/// Polls until `holds` returns true. Panics with `what` on timeout.
+pub async fn until<F: Future<Output = bool>>(what: &str, mut holds: impl FnMut() -> F) {
+    let waiting = async {
+        while !holds().await {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, waiting).await.unwrap_or_else(|_| panic!("timed out waiting for: {what}"));
+}
 
 /// The size and modification time of every file below `directory`, except the members' log output.
 fn files(directory: &Path, is_top: bool) -> BTreeMap<PathBuf, (u64, SystemTime)> {

@@ -289,7 +289,7 @@ SUITES = (
         "leaks", "faults",
         "Starting and stopping 1,000 members leaks no threads, descriptors or mappings.",
         formats.CARGO_TEST, (tools.cargo_test("server"),),
-        full="KELSON_LEAK_MEMBERS=1000 cargo test --test server leaks::",
+        full="KELSON_LEAK_MEMBERS=1000 cargo test --test server embedding::leaks::",
         timeout_minutes=60,
         from_source=True,
     ),

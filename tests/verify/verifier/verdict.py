@@ -22,7 +22,7 @@ def find(pattern: str | None, output: str) -> re.Match[str] | None:
 def quote(text: str) -> str:
     """Makes a suite's own words safe for the page.
 
-    Only plain words survive. That removes paths, hosts and Markdown, and anything that tests/docs.rs
+    Only plain words survive. That removes paths, hosts and Markdown, and anything that tests/docs/main.rs
     would take for a flag or a metric. The code span exempts the rest from its vocabulary rule.
     """
     words = (word if re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9'-]*[,:;]?", word) else "…" for word in text.split())

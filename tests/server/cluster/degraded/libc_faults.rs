@@ -5,10 +5,13 @@ use std::path::Path;
 use std::process::Command;
 
 use kelson::proto::etcdserverpb as pb;
+use test_support::member::{Member, start_all};
+use test_support::wait::until;
 
 use super::SHORT_LOG;
-use crate::common::until;
-use crate::processes::{Member, leader, start_all};
+use crate::helpers::clients::Connect;
+use crate::helpers::processes::leader;
+use crate::helpers::{KELSON, grpc};
 
 fn three_members(root: &Path) -> Vec<Member> {
     let (source, library) = (root.join("faults.c"), root.join("faults.so"));
@@ -16,7 +19,7 @@ fn three_members(root: &Path) -> Vec<Member> {
     let flags = ["-shared", "-fPIC", "-Wall", "-Wextra", "-Werror", "-o"];
     assert!(Command::new("cc").args(flags).args([&library, &source]).arg("-ldl").status().unwrap().success());
     let member = |name| {
-        let mut member = Member::new(root, name);
+        let mut member = Member::new(KELSON, root, name);
         let text = |path: &Path| path.display().to_string();
         member.environment = vec![("LD_PRELOAD", text(&library)), ("FAULTS", text(&root.join(name)))];
         member
@@ -86,7 +89,7 @@ async fn leader_that_cannot_commit_is_not_ready() {
     start_all(&mut members).await;
     let first = members.remove(leader(&members).await);
     members.iter().for_each(|member| set_fault(member, "hung-disk", true));
-    assert!(first.client().kv(0).put(crate::common::put("key", "value")).await.is_err());
+    assert!(first.client().kv(0).put(grpc::put("key", "value")).await.is_err());
     until("the leader is not ready", async || get(&first, "/readyz").await.0 == 503).await;
 
     let id = members[0].client().status(0).await.unwrap().header.unwrap().member_id;
@@ -118,20 +121,20 @@ async fn cluster_forms_with_a_slow_resolver_and_reconnects_without_any() {
 #[tokio::test]
 async fn snapshot_transfer_and_large_apply_need_no_new_thread() {
     let root = tempfile::tempdir().unwrap();
-    let members = three_members(root.path()).into_iter().map(|member| member.with(&SHORT_LOG.map(str::to_owned)));
+    let members = three_members(root.path()).into_iter().map(|member| member.with_flags(&SHORT_LOG));
     let mut members: Vec<Member> = members.collect();
     start_all(&mut members).await;
     members[2].kill();
     members[..2].iter().for_each(|member| set_fault(member, "no-threads", true));
     let client = members[0].client();
     for batch in 0..40 {
-        let puts = || (0..100).map(|key| crate::common::put_op(&format!("key/{batch}/{key}"), "value")).collect();
-        until("a write succeeds", async || client.kv(0).txn(crate::common::then(puts())).await.is_ok()).await;
+        let puts = || (0..100).map(|key| grpc::put_op(&format!("key/{batch}/{key}"), "value")).collect();
+        until("a write succeeds", async || client.kv(0).txn(grpc::then(puts())).await.is_ok()).await;
     }
     super::write_until_purged(&members[..2]).await;
     members[2].restart();
     members[2].ready().await;
     assert!(members[2].log().contains("receiving database snapshot"));
-    let all = || pb::DeleteRangeRequest { prev_kv: true, ..crate::common::delete("key/", "key0") };
+    let all = || pb::DeleteRangeRequest { prev_kv: true, ..grpc::delete("key/", "key0") };
     until("the keys are deleted", async || client.kv(0).delete_range(all()).await.is_ok()).await;
 }

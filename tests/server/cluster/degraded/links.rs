@@ -5,13 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use test_support::member::{Member, start_all};
+use test_support::wait::until;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, duplex};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
 use super::{SHORT_LOG, write_until_purged};
-use crate::common::until;
-use crate::processes::{Member, leader, start_all};
+use crate::helpers::KELSON;
+use crate::helpers::clients::Connect;
+use crate::helpers::processes::leader;
 
 /// The relay in front of one member's peer port.
 #[derive(Default)]
@@ -65,7 +68,7 @@ async fn start_behind_relays(root: &Path, flags: &[String]) -> (Vec<Member>, Vec
     let (mut members, mut relays) = (Vec::new(), Vec::new());
     for name in ["a", "b", "c"] {
         let (listener, relay) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), Shared::default());
-        let mut member = Member::new(root, name).with(flags).with_listen_url_kept();
+        let mut member = Member::new(KELSON, root, name).with_flags(flags).with_listen_url_kept();
         let target = member.peer_url.replace("http://", "");
         member.peer_url = format!("http://{}", listener.local_addr().unwrap());
         members.push(member);

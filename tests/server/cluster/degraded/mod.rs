@@ -1,17 +1,19 @@
 //! Failover and health signals while a link, a disk or the resolver is half broken.
 
-mod links;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
-mod machines;
+mod libc_faults;
+mod links;
 
 use kelson::Config;
 use kelson::proto::etcdserverpb as pb;
 use kelson::proto::etcdserverpb::kv_client::KvClient;
+use test_support::member::Member;
+use test_support::wait::until;
 
-use crate::common::members::{channel, configs, shutdown, start};
-use crate::common::{put, until};
-use crate::data_files::manifest_index;
-use crate::processes::Member;
+use crate::helpers::clients::Connect;
+use crate::helpers::embedded_cluster::{channel, configs, shutdown, start};
+use crate::helpers::grpc::put;
+use crate::storage::data_files::manifest_index;
 
 /// Makes a member write a snapshot and purge its log after a few entries.
 const SHORT_LOG: [&str; 3] = ["--snapshot-log-bytes=4096", "--snapshot-count=10", "--snapshot-catchup-entries=1"];

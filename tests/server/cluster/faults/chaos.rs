@@ -6,7 +6,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use super::random::Random;
+use test_support::random::Random;
+
 use super::*;
 
 const ROUNDS: usize = 8;

@@ -3,21 +3,13 @@
 //! No result depends on how long an operation takes. A test that needs time to pass advances a
 //! member's clock.
 
-#[path = "cluster_faults/chaos.rs"]
 mod chaos;
-mod common;
-#[path = "cluster_faults/members.rs"]
-mod members;
-#[path = "support/random.rs"]
-mod random;
-#[path = "cluster_faults/snapshots.rs"]
+mod membership;
+mod peer_authentication;
 mod snapshots;
-#[path = "cluster_faults/strangers.rs"]
-mod strangers;
 
 use std::time::Duration;
 
-use common::*;
 use kelson::internal::base::tunable::test_size;
 use kelson::proto::etcdserverpb as pb;
 use kelson::testing::Cluster;
@@ -26,8 +18,11 @@ use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;
 use pb::watch_client::WatchClient;
+use test_support::wait::until;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
+
+use crate::helpers::grpc::*;
 
 const TIMED_OUT: &str = "etcdserver: request timed out";
 

@@ -1,12 +1,12 @@
 //! The cluster that a member joins, and the members that a cluster admits.
 
 use kelson::proto::etcdserverpb as pb;
+use test_support::member::{initial_cluster, start_all};
+use test_support::port::free_url;
+use test_support::wait::until;
 
 use super::{certified, healing, id_of, waits_for, wipe, write_key};
-use crate::clients::assert_same;
-use crate::common::port::free_url;
-use crate::common::until;
-use crate::processes::{initial_cluster, start_all};
+use crate::helpers::clients::{Connect, assert_same};
 
 #[tokio::test]
 async fn certificate_admits_neither_another_token_nor_a_removed_member() {
@@ -48,7 +48,7 @@ async fn certificate_of_the_client_ca_admits_no_member() {
     let file = |flag: &str, name: &str| format!("--{flag}={}", root.path().join(name).display());
     let urls = format!("--listen-client-urls={},https://127.0.0.1:0", members[0].client_url);
     let flags = [urls, file("trusted-ca-file", "ca.crt"), file("cert-file", "peer.crt"), file("key-file", "peer.key")];
-    let mut members = [members.remove(0).with(&flags), members.remove(0)];
+    let mut members = [members.remove(0).with_flags(&flags), members.remove(0)];
     start_all(&mut members[..1]).await;
     let cluster = initial_cluster(&members);
     members[1].start(&cluster, "existing");

@@ -5,10 +5,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use test_support::member::{Member, initial_cluster, start_all};
+use test_support::wait::until;
+
 use super::{healing, waits_for, wipe, write_key};
-use crate::clients::assert_same;
-use crate::common::until;
-use crate::processes::{KELSON, Member, initial_cluster, start_all, start_three};
+use crate::helpers::KELSON;
+use crate::helpers::clients::{Connect, assert_same};
+use crate::helpers::processes::start_three;
 
 /// Returns the checksum of every file below `dir`.
 fn checksums(dir: &Path) -> BTreeMap<PathBuf, u32> {

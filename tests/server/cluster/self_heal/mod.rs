@@ -11,17 +11,18 @@ use std::process::Command;
 
 use kelson::proto::etcdserverpb as pb;
 use kelson::proto::etcdserverpb::auth_client::AuthClient;
+use test_support::authority::Authority;
+use test_support::member::{Member, initial_cluster, start_all};
+use test_support::wait::until;
 
-use crate::authority::Authority;
-use crate::clients::assert_same;
-use crate::common::until;
-use crate::processes::{KELSON, Member, initial_cluster, start_all};
+use crate::helpers::KELSON;
+use crate::helpers::clients::{Connect, assert_same};
 
 const WAITING: &str = "waiting to join the cluster";
 const BOOTSTRAPPING: &str = "bootstrapping a new cluster";
 
 fn healing(root: &Path, names: &[&str]) -> Vec<Member> {
-    names.iter().map(|name| Member::new(root, name).with(&["--self-heal".to_owned()])).collect()
+    names.iter().map(|name| Member::new(KELSON, root, name).with_flags(&["--self-heal"])).collect()
 }
 
 /// Like [`healing`], with a peer certificate named "peer" from the CA in `ca.crt`.
@@ -37,7 +38,7 @@ fn certified(root: &Path, names: &[&str]) -> Vec<Member> {
         format!("--peer-cert-file={}", cert.display()),
         format!("--peer-key-file={}", key.display()),
     ];
-    names.iter().map(|name| Member::at(root, name, "http", "https").with(&flags)).collect()
+    names.iter().map(|name| Member::new(KELSON, root, name).with_schemes("http", "https").with_flags(&flags)).collect()
 }
 
 /// Runs the command that `kelson explain` suggests for a waiting member.

@@ -4,11 +4,12 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use test_support::member::{Member, start_all};
+use test_support::namespaces::can_mount;
+use test_support::wait::until;
+
 use super::{healing, id_of, run_suggested_command, waits_for, wipe, write_key};
-use crate::clients::assert_same;
-use crate::common::until;
-use crate::namespaces::can_mount;
-use crate::processes::{Member, start_all};
+use crate::helpers::clients::assert_same;
 
 /// A reserve that makes any disk count as full.
 const HUGE_RESERVE: (&str, &str) = ("KELSON_DISK_RESERVE_BYTES", "1000000000000000000");

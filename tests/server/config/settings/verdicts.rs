@@ -2,9 +2,12 @@
 
 use std::fs;
 
+use test_support::member::{Member, initial_cluster};
+use test_support::wait::until;
+
 use super::{FIXTURES, KEY, Shell};
-use crate::common::until;
-use crate::processes::{Member, initial_cluster, start_three};
+use crate::helpers::KELSON;
+use crate::helpers::processes::start_three;
 
 /// Any request for an object store would go to a closed port on the loopback interface.
 const STORE: &str = "AWS_ENDPOINT_URL=http://127.0.0.1:1 AWS_ACCESS_KEY_ID=dummy";
@@ -50,7 +53,7 @@ async fn check_config_fails_where_a_start_does() {
     for (index, (flags, part)) in cases.into_iter().enumerate() {
         shell.rejects(&format!("{STORE} check-config {flags}"), part);
         let flags: Vec<_> = flags.split(' ').map(str::to_owned).collect();
-        let mut member = Member::new(root, &format!("m{index}")).with(&flags);
+        let mut member = Member::new(KELSON, root, &format!("m{index}")).with_flags(&flags);
         let directory = root.to_owned();
         member.prepare = Box::new(move |command| {
             command.current_dir(&directory).envs(STORE.split(' ').filter_map(|pair| pair.split_once('=')));
@@ -97,7 +100,8 @@ async fn members_restored_without_their_cluster_are_reported() {
 async fn explain_reports_a_deleted_key_file() {
     let shell = Shell::new();
     let keys = shell.0.path().join("keys");
-    let mut member = Member::new(shell.0.path(), "m").with(&[format!("--encryption-key-file={}", keys.display())]);
+    let mut member =
+        Member::new(KELSON, shell.0.path(), "m").with_flags(&[format!("--encryption-key-file={}", keys.display())]);
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     shell.run("check-config --data-dir=m.data --encryption-key-file=keys").unwrap();

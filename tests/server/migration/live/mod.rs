@@ -1,6 +1,6 @@
 //! Tests of `kelson migrate --to` as a trial and as a switch, and the set-up that they share.
 //!
-//! The source is kelson, and also etcd if it is installed; see `stores::peers`.
+//! The source is kelson, and also etcd if it is installed; see `test_support::etcd`.
 
 mod switch;
 mod trial;
@@ -10,13 +10,19 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
 use kelson::proto::etcdserverpb as pb;
+use test_support::command::{spawn, text};
+use test_support::etcd::peers;
+use test_support::member::Member;
+use test_support::port::free_url;
+use test_support::scratch::Scratch;
+use test_support::wait::until;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::Status;
 
-use crate::common::until;
-use crate::port::free_url;
-use crate::stores::{Client, KELSON, Member, Scratch, peers, spawn, text};
+use crate::helpers::KELSON;
+use crate::helpers::clients::Connect;
+use crate::helpers::dataset::StoreClient;
 
 const FAST_HASHES: &[&str] = &["--bcrypt-cost=4"];
 const ROOT: &[&str] = &["--user", "root:secret"];
@@ -27,8 +33,8 @@ fn source_programs() -> Vec<PathBuf> {
 
 /// Starts a source that holds one key.
 async fn start_source(program: &Path, scratch: &Scratch) -> Member {
-    let source = Member::start_with(program, &scratch.path("source"), None, None, FAST_HASHES).await;
-    source.client().await.put("/first", b"1", 0).await;
+    let source = Member::on_data_dir(program, scratch.path("source")).with_flags(FAST_HASHES).started().await;
+    source.connect().await.put("/first", b"1", 0).await;
     source
 }
 
@@ -36,25 +42,25 @@ async fn start_source(program: &Path, scratch: &Scratch) -> Member {
 async fn start_target(source: &Member, scratch: &Scratch, flags: &[&str]) -> Member {
     let file = scratch.path("snapshot.db");
     let dir = scratch.path("target");
-    text(KELSON, &[&["snapshot", "save", &file, "--endpoints", &source.url], ROOT].concat());
+    text(KELSON, &[&["snapshot", "save", &file, "--endpoints", &source.client_url], ROOT].concat());
     text(KELSON, &[&["snapshot", "restore", &file, "--data-dir", &dir], flags].concat());
-    Member::start_with(KELSON, &dir, None, None, FAST_HASHES).await
+    Member::on_data_dir(KELSON, &dir).with_flags(FAST_HASHES).started().await
 }
 
-async fn try_put(client: &Client, key: &str) -> Result<i64, Status> {
+async fn try_put(client: &StoreClient, key: &str) -> Result<i64, Status> {
     let put = pb::PutRequest { key: key.to_owned().into(), ..Default::default() };
     Ok(client.kv().put(put).await?.into_inner().header.unwrap().revision)
 }
 
-async fn grant(client: &Client, id: i64, ttl: i64) {
+async fn grant(client: &StoreClient, id: i64, ttl: i64) {
     client.lease().lease_grant(pb::LeaseGrantRequest { id, ttl }).await.unwrap();
 }
 
-async fn compact(client: &Client, revision: i64) {
+async fn compact(client: &StoreClient, revision: i64) {
     client.kv().compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
 }
 
-async fn key_count(client: &Client) -> i64 {
+async fn key_count(client: &StoreClient) -> i64 {
     client.all_at(0).await.unwrap().count
 }
 

@@ -10,12 +10,12 @@ use kelson::proto::v3lockpb::{LockRequest, UnlockRequest};
 use pb::auth_client::AuthClient;
 use pb::watch_client::WatchClient;
 use serde_json::json;
+use test_support::authority::Authority;
 use tonic::transport::Endpoint;
 use tonic::{Code, Streaming};
 
 use super::*;
-use crate::authority::Authority;
-use crate::stores::refusal;
+use crate::helpers::processes::refusal;
 
 /// Two clusters, and the addresses of a migration that serves their clients.
 struct Setup {
@@ -34,7 +34,7 @@ impl Setup {
         for command in commands {
             text(
                 KELSON,
-                &["ctl", "--endpoints", &source.url].into_iter().chain(command.split(' ')).collect::<Vec<_>>(),
+                &["ctl", "--endpoints", &source.client_url].into_iter().chain(command.split(' ')).collect::<Vec<_>>(),
             );
         }
         let target = start_target(&source, &scratch, &[]).await;
@@ -44,13 +44,13 @@ impl Setup {
     fn start(&self, flags: &[&str]) -> Migration {
         let address = self.url.strip_prefix("http://").unwrap();
         let flags = [&["--listen-addr", address, "--state-dir", &self.state_dir, "--fence"], ROOT, flags].concat();
-        Migration::start(&self.scratch, &self.source.url, &self.target.url, &flags)
+        Migration::start(&self.scratch, &self.source.client_url, &self.target.client_url, &flags)
     }
 
-    async fn serve(&self) -> (Migration, Client) {
+    async fn serve(&self) -> (Migration, StoreClient) {
         let migration = self.start(&[]);
         migration.logs("Calls to").await;
-        (migration, Client(Endpoint::from_shared(self.url.clone()).unwrap().connect().await.unwrap()))
+        (migration, StoreClient(Endpoint::from_shared(self.url.clone()).unwrap().connect().await.unwrap()))
     }
 
     fn switch_to(&self, side: &str) -> String {
@@ -61,7 +61,7 @@ impl Setup {
     async fn writable_sides(&self) -> Vec<&'static str> {
         let mut sides = Vec::new();
         for (side, member) in [("source", &self.source), ("target", &self.target)] {
-            sides.extend(try_put(&member.client().await, "/direct").await.ok().map(|_| side));
+            sides.extend(try_put(&member.connect().await, "/direct").await.ok().map(|_| side));
         }
         sides
     }
@@ -69,7 +69,7 @@ impl Setup {
     async fn freeze_source(&self, owner: u32) {
         let pb::AlarmMember { member_id, alarm } = freeze::alarm(owner);
         let request = pb::AlarmRequest { action: pb::alarm_request::AlarmAction::Activate.into(), member_id, alarm };
-        self.source.client().await.maintenance().alarm(request).await.unwrap();
+        self.source.connect().await.maintenance().alarm(request).await.unwrap();
     }
 
     fn record_path(&self) -> String {
@@ -78,7 +78,7 @@ impl Setup {
 }
 
 async fn watch(
-    client: &Client,
+    client: &StoreClient,
     key: &'static str,
     start_revision: i64,
 ) -> Result<Streaming<pb::WatchResponse>, Status> {
@@ -89,7 +89,7 @@ async fn watch(
 }
 
 /// Returns the revisions of the puts of `/counter` until it is deleted. Resumes as etcd's client does.
-async fn watch_counter(client: Client) -> Vec<i64> {
+async fn watch_counter(client: StoreClient) -> Vec<i64> {
     let mut revisions = Vec::new();
     let mut next = 1;
     loop {
@@ -117,7 +117,7 @@ async fn watch_counter(client: Client) -> Vec<i64> {
     }
 }
 
-async fn write_counter(client: Client, is_over: Arc<AtomicBool>) -> Vec<i64> {
+async fn write_counter(client: StoreClient, is_over: Arc<AtomicBool>) -> Vec<i64> {
     let mut revisions = Vec::new();
     while !is_over.load(Relaxed) {
         let revision = client.put("/counter", b"", 0).await;
@@ -132,8 +132,8 @@ async fn switch_there_and_back_fails_no_call_and_loses_no_event() {
     for program in source_programs() {
         let setup = Setup::new(&program, &[]).await;
         let (migration, client) = setup.serve().await;
-        let another = || Client(client.0.clone());
-        let lock = async |client: Client, lease| {
+        let another = || StoreClient(client.0.clone());
+        let lock = async |client: StoreClient, lease| {
             grant(&client, lease, 900).await;
             LockClient::new(client.0).lock(LockRequest { name: "/lock".into(), lease }).await.unwrap().into_inner().key
         };
@@ -193,7 +193,7 @@ async fn restart_at_any_step_leaves_one_writable_side() {
         drop(setup.serve().await);
         let write_record = |active: &Member, standby: &Member, is_opening: bool, owner: u32| {
             let record = json!({
-                "format": 1, "active": [active.url], "standby": [standby.url], "is_opening": is_opening, "freezes": [owner],
+                "format": 1, "active": [active.client_url], "standby": [standby.client_url], "is_opening": is_opening, "freezes": [owner],
             });
             fs::write(setup.record_path(), record.to_string()).unwrap();
         };
@@ -238,7 +238,7 @@ async fn failed_switch_stays_on_the_source() {
 
     AuthClient::new(client.0.clone()).role_add(pb::AuthRoleAddRequest { name: "late".into() }).await.unwrap();
     assert!(refusal(&order).contains("role late exists only on the source"));
-    setup.target.child.kill().unwrap();
+    setup.target.kill();
     assert!(refusal(&order).contains("did not switch"));
     client.put("/still", b"served", 0).await;
 }
@@ -279,7 +279,7 @@ async fn clients_with_passwords_log_in_again_after_a_switch() {
         assert_eq!(put(&token).await, Err(Code::Unauthenticated));
         assert_eq!(put(&log_in().await).await, Ok(()));
         assert!(try_put(&client, "/anonymous").await.is_err());
-        let error = refusal(&[&["ctl", "--endpoints", &setup.source.url, "put", "/direct", "1"], ROOT].concat());
+        let error = refusal(&[&["ctl", "--endpoints", &setup.source.client_url, "put", "/direct", "1"], ROOT].concat());
         assert!(error.contains("corrupt cluster") || error.contains("read-only replica"), "{error}");
     }
 }
@@ -295,5 +295,5 @@ async fn users_named_by_certificates_are_refused_before_anything_changes() {
     let listener = ["--cert-file", cert, "--key-file", key, "--trusted-ca-file", cert];
     let log = setup.start(&[&upstream[..], &listener].concat()).failure().await;
     assert!(log.contains("user tenant has no password"), "{log}");
-    text(KELSON, &[&["ctl", "--endpoints", &setup.target.url, "put", "/not", "a replica"], ROOT].concat());
+    text(KELSON, &[&["ctl", "--endpoints", &setup.target.client_url, "put", "/not", "a replica"], ROOT].concat());
 }

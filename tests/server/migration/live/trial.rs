@@ -5,7 +5,7 @@ use kelson::internal::api::grpc::authn::REPLICA;
 use kelson::internal::storage::etcd_snapshot::SnapshotReader;
 
 use super::*;
-use crate::stores::refusal;
+use crate::helpers::processes::refusal;
 
 #[tokio::test]
 async fn trial_follows_compactions_and_appends_nothing_to_the_source() {
@@ -13,9 +13,9 @@ async fn trial_follows_compactions_and_appends_nothing_to_the_source() {
         let scratch = Scratch::new();
         let source = start_source(&program, &scratch).await;
         let target = start_target(&source, &scratch, &[]).await;
-        let client = source.client().await;
-        let copy = target.client().await;
-        let with_dead_member = |member: &Member| format!("{},{}", free_url(), member.url);
+        let client = source.connect().await;
+        let copy = target.connect().await;
+        let with_dead_member = |member: &Member| format!("{},{}", free_url(), member.client_url);
         let start = || Migration::start(&scratch, &with_dead_member(&source), &with_dead_member(&target), &[]);
         let migration = start();
         let compacted = client.put("/first", b"2", 0).await;
@@ -41,17 +41,17 @@ async fn trial_follows_compactions_and_appends_nothing_to_the_source() {
 async fn replica_keeps_its_leases_until_the_migration_ends() {
     let scratch = Scratch::new();
     let source = start_source(Path::new(KELSON), &scratch).await;
-    let client = source.client().await;
-    let target = start_target(&source, &scratch, &["--replica"]).await;
-    let copy = target.client().await;
+    let client = source.connect().await;
+    let mut target = start_target(&source, &scratch, &["--replica"]).await;
+    let copy = target.connect().await;
     copy.lease().lease_grant(as_replicator(pb::LeaseGrantRequest { id: 7, ttl: 2 })).await.unwrap();
     copy.kv()
         .put(as_replicator(pb::PutRequest { key: "/leased".into(), lease: 7, ..Default::default() }))
         .await
         .unwrap();
-    target.stop();
-    let target = Member::start(KELSON, &scratch.path("target"), None).await;
-    let copy = target.client().await;
+    target.stop().await;
+    let target = Member::on_data_dir(KELSON, scratch.path("target")).started().await;
+    let copy = target.connect().await;
 
     // A longer lease on the source shows when the replica's would have expired.
     grant(&client, 8, 4).await;
@@ -59,9 +59,9 @@ async fn replica_keeps_its_leases_until_the_migration_ends() {
     until("the expiry on the source", || async { key_count(&client).await == 1 }).await;
     assert_eq!(key_count(&copy).await, 2);
 
-    let waiting = Migration::start(&scratch, &free_url(), &target.url, &[]);
+    let waiting = Migration::start(&scratch, &free_url(), &target.client_url, &[]);
     waiting.logs("retrying").await;
-    assert!(text(KELSON, &["migrate", "--from", &target.url, "--unfreeze"]).contains("replica mode"));
+    assert!(text(KELSON, &["migrate", "--from", &target.client_url, "--unfreeze"]).contains("replica mode"));
     until("the expiry on the target", || async { key_count(&copy).await == 1 }).await;
 }
 
@@ -71,12 +71,14 @@ async fn two_migrations_do_not_damage_a_replica() {
     let scratches = [Scratch::new(), Scratch::new()];
     let source = start_source(Path::new(KELSON), &scratches[0]).await;
     let target = start_target(&source, &scratches[0], &["--replica"]).await;
-    let client = source.client().await;
+    let client = source.connect().await;
     for _ in 0..100 {
         client.put("/brief", b"", 0).await;
         client.delete("/brief", "").await;
     }
-    for migration in scratches.each_ref().map(|scratch| Migration::start(scratch, &source.url, &target.url, &[])) {
+    for migration in
+        scratches.each_ref().map(|scratch| Migration::start(scratch, &source.client_url, &target.client_url, &[]))
+    {
         migration.verifies(202).await;
     }
 }
@@ -86,9 +88,9 @@ async fn leases_expire_on_an_etcd_that_is_the_target_by_mistake() {
     let Some(peers) = peers() else { return };
     let scratch = Scratch::new();
     let production = start_source(&peers.join("etcd"), &scratch).await;
-    let migration = Migration::start(&scratch, &free_url(), &production.url, &["--standby"]);
+    let migration = Migration::start(&scratch, &free_url(), &production.client_url, &["--standby"]);
     migration.logs("retrying").await;
-    let client = production.client().await;
+    let client = production.connect().await;
     grant(&client, 7, 3).await;
     client.put("/leased", b"", 7).await;
     until("the expiry", || async { key_count(&client).await == 1 }).await;
@@ -99,8 +101,8 @@ async fn export_of_a_snapshot_keeps_the_format_for_etcd_3_6() {
     let scratch = Scratch::new();
     let source = start_source(Path::new(KELSON), &scratch).await;
     let file = scratch.path("snapshot.db");
-    text(KELSON, &["ctl", "--endpoints", &source.url, "downgrade", "enable", "3.6"]);
-    text(KELSON, &["snapshot", "save", &file, "--endpoints", &source.url]);
+    text(KELSON, &["ctl", "--endpoints", &source.client_url, "downgrade", "enable", "3.6"]);
+    text(KELSON, &["snapshot", "save", &file, "--endpoints", &source.client_url]);
     text(KELSON, &["export", "etcd-data-dir", &file, "--data-dir", &scratch.path("etcd")]);
     let database = SnapshotReader::open(Path::new(&scratch.path("etcd/member/snap/db"))).unwrap();
     assert_eq!(database.meta().unwrap().storage_version, "3.6.0");
@@ -119,11 +121,11 @@ async fn older_difference_is_reported_with_its_key() {
     let source = start_source(Path::new(KELSON), &scratch).await;
     let target = start_target(&source, &scratch, &["--replica"]).await;
     for (key, on_target) in [("/differs", "other"), ("/agrees", "same")] {
-        source.client().await.put(key, b"same", 0).await;
+        source.connect().await.put(key, b"same", 0).await;
         let put = pb::PutRequest { key: key.into(), value: on_target.into(), ..Default::default() };
-        target.client().await.kv().put(as_replicator(put)).await.unwrap();
+        target.connect().await.kv().put(as_replicator(put)).await.unwrap();
     }
-    let log = Migration::start(&scratch, &source.url, &target.url, &[]).failure().await;
+    let log = Migration::start(&scratch, &source.client_url, &target.client_url, &[]).failure().await;
     assert!(log.contains("key /differs differs"), "{log}");
 }
 
@@ -131,7 +133,7 @@ async fn older_difference_is_reported_with_its_key() {
 async fn revisions_beyond_the_request_limit_are_replayed() {
     let scratch = Scratch::new();
     let source = start_source(Path::new(KELSON), &scratch).await;
-    let client = source.client().await;
+    let client = source.connect().await;
     grant(&client, 7, 900).await;
     // Every other key is leased. Each half has 2.4 MB of keys.
     let keys: Vec<_> = (0..600).map(|number| (format!("/big/{number:08000}"), number % 2 * 7)).collect();
@@ -140,7 +142,7 @@ async fn revisions_beyond_the_request_limit_are_replayed() {
     client.lease().lease_revoke(pb::LeaseRevokeRequest { id: 7 }).await.unwrap();
     client.delete("/big/", "/big0").await;
     let last = client.put("/largest", &vec![0; (3 << 19) - 40], 0).await;
-    let summary = text(KELSON, &["migrate", "--from", &source.url, "--to", &target.url, "--finish"]);
+    let summary = text(KELSON, &["migrate", "--from", &source.client_url, "--to", &target.client_url, "--finish"]);
     assert!(summary.contains(&format!("revision {last}, with the same hash")), "{summary}");
     assert!(summary.contains("warning: the source is not frozen"), "{summary}");
 }
@@ -155,8 +157,8 @@ async fn revision_that_deletes_and_puts_one_key_is_replayed() {
         let delete_all = pb::DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false };
         let put = pb::PutRequest { key: "/first".into(), ..Default::default() };
         let ops = [RequestDeleteRange(delete_all), RequestPut(put)].map(|op| pb::RequestOp { request: Some(op) });
-        source.client().await.kv().txn(pb::TxnRequest { success: ops.into(), ..Default::default() }).await.unwrap();
-        let summary = text(KELSON, &["migrate", "--from", &source.url, "--to", &target.url, "--finish"]);
+        source.connect().await.kv().txn(pb::TxnRequest { success: ops.into(), ..Default::default() }).await.unwrap();
+        let summary = text(KELSON, &["migrate", "--from", &source.client_url, "--to", &target.client_url, "--finish"]);
         assert!(summary.contains("revision 3, with the same hash"), "{summary}");
     }
 }
@@ -165,35 +167,42 @@ async fn revision_that_deletes_and_puts_one_key_is_replayed() {
 async fn mistaken_addresses_change_nothing() {
     let scratch = Scratch::new();
     let alias = free_url();
-    let source = Member::start_with(KELSON, &scratch.path("source"), None, Some(&alias), FAST_HASHES).await;
-    let client = source.client().await;
+    let source = Member::on_data_dir(KELSON, scratch.path("source"))
+        .with_second_client_url(&alias)
+        .with_flags(FAST_HASHES)
+        .started()
+        .await;
+    let client = source.connect().await;
     let finish = [&["migrate", "--finish", "--fence"], ROOT].concat();
     let refuses = |flags: &[&str], reason: &str| {
         let error = refusal(&[&finish, flags].concat());
         assert!(error.contains(reason), "{error}");
     };
-    refuses(&["--from", &source.url, "--data-dir", &scratch.path("empty")], "nothing to migrate");
+    refuses(&["--from", &source.client_url, "--data-dir", &scratch.path("empty")], "nothing to migrate");
     refuses(&["--without-source", "--data-dir", &scratch.path("mistyped")], "has received no data");
     client.put("/first", b"1", 0).await;
-    refuses(&["--from", &source.url, "--to", &alias], "members of the same cluster");
+    refuses(&["--from", &source.client_url, "--to", &alias], "members of the same cluster");
     let target = start_target(&source, &scratch, &["--replica"]).await;
-    refuses(&["--from", &target.url, "--to", &source.url], "are not exchanged");
+    refuses(&["--from", &target.client_url, "--to", &source.client_url], "are not exchanged");
     let last = client.put("/still", b"writable", 0).await;
 
     // A service manager may restart the trial after the migration has finished.
-    text(KELSON, &[&finish[..], &["--from", &source.url, "--to", &target.url]].concat());
-    let log = Migration::start(&scratch, &source.url, &target.url, ROOT).failure().await;
+    text(KELSON, &[&finish[..], &["--from", &source.client_url, "--to", &target.client_url]].concat());
+    let log = Migration::start(&scratch, &source.client_url, &target.client_url, ROOT).failure().await;
     assert!(log.contains("has ended"), "{log}");
-    assert_eq!(target.client().await.put("/after", b"", 0).await, last + 1);
+    assert_eq!(target.connect().await.put("/after", b"", 0).await, last + 1);
 }
 
 #[tokio::test]
 async fn snapshot_of_a_frozen_source_restores_without_the_freeze() {
     let scratch = Scratch::new();
     let source = start_source(Path::new(KELSON), &scratch).await;
-    text(KELSON, &["ctl", "--endpoints", &source.url, "user", "add", "alice:hers"]);
-    text(KELSON, &["migrate", "--from", &source.url, "--data-dir", &scratch.path("copy"), "--finish", "--fence"]);
-    assert!(try_put(&source.client().await, "/late").await.unwrap_err().message().contains("corrupt cluster"));
+    text(KELSON, &["ctl", "--endpoints", &source.client_url, "user", "add", "alice:hers"]);
+    text(
+        KELSON,
+        &["migrate", "--from", &source.client_url, "--data-dir", &scratch.path("copy"), "--finish", "--fence"],
+    );
+    assert!(try_put(&source.connect().await, "/late").await.unwrap_err().message().contains("corrupt cluster"));
     let restored = start_target(&source, &scratch, &[]).await;
-    assert_eq!(restored.client().await.put("/after", b"", 0).await, 3);
+    assert_eq!(restored.connect().await.put("/after", b"", 0).await, 3);
 }

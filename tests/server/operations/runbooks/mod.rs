@@ -14,9 +14,16 @@ use std::process::Command;
 use kelson::internal::storage::etcd_wal;
 use kelson::internal::storage::fs::RealDisk;
 use kelson::{Config, Server};
+use test_support::command::text;
+use test_support::etcd::peers;
+use test_support::member::Member;
+use test_support::namespaces::can_mount;
+use test_support::scratch::Scratch;
 
-use crate::common::Member;
-use crate::stores::{self, KELSON, Scratch, peers, refusal, text};
+use crate::helpers::KELSON;
+use crate::helpers::clients::Connect;
+use crate::helpers::processes::refusal;
+use crate::helpers::test_server::TestServer;
 
 mod provisional_import;
 
@@ -70,7 +77,7 @@ impl Site {
 
     /// Starts the member, checks the value of `k`, sets it to `next`, and stops.
     async fn serves(&self, expected: Option<&str>, next: &str) {
-        let member = Member::start_with(self.config()).await;
+        let member = TestServer::start_with(self.config()).await;
         assert_eq!(member.get("k").await.as_deref(), expected);
         member.put("k", next).await;
         member.shutdown().await;
@@ -308,7 +315,7 @@ async fn a_wal_that_may_continue_an_earlier_restore_is_refused_with_both_next_st
 
 #[tokio::test]
 async fn the_offline_tools_work_on_a_read_only_mount() {
-    if !crate::namespaces::can_mount() {
+    if !can_mount() {
         return;
     }
     let site = Site::new().with_snapshot().await;
@@ -408,27 +415,24 @@ async fn etcd_resumes_from_its_own_data_once_guard_is_removed() {
     for flags in [&[][..], &["--snapshot-count=2"]] {
         let site = Site::new();
         let data = site.scratch.path("d");
-        let member = stores::Member::start_with(&etcd, &data, None, None, flags).await;
+        let mut member = Member::on_data_dir(&etcd, &data).with_flags(flags).started().await;
         for key in ["a", "b", "c", "d"] {
-            member.client().await.put(key, b"etcd", 0).await;
+            member.connect().await.put(key, b"etcd", 0).await;
         }
-        member.client().await.put("k", b"etcd", 0).await;
-        let before = member.client().await.all_at(0).await.unwrap().kvs;
-        member.stop();
+        member.connect().await.put("k", b"etcd", 0).await;
+        let before = member.connect().await.all_at(0).await.unwrap().kvs;
+        member.stop().await;
         site.serves(Some("etcd"), "kelson").await;
 
-        let urls = [crate::port::free_url(), crate::port::free_url()];
-        let listen =
-            ["--listen-client-urls", &urls[0], "--advertise-client-urls", &urls[0], "--listen-peer-urls", &urls[1]];
-        let turned_away = stores::run(&etcd, &[&["--data-dir", &data][..], &listen].concat());
-        assert!(String::from_utf8_lossy(&turned_away.stderr).contains(GUARD));
+        let log = Member::on_data_dir(&etcd, &data).start_failure().await;
+        assert!(log.contains(GUARD), "{log}");
         site.serves(Some("kelson"), "kelson").await;
 
         site.sh(&format!("test ! -s d/member/snap/db; rm d/member/wal/{GUARD}"));
-        let member = stores::Member::start(&etcd, &data, None).await;
-        assert_eq!(member.client().await.all_at(0).await.unwrap().kvs, before);
-        member.client().await.put("k", b"etcd later", 0).await;
-        member.stop();
+        let mut member = Member::on_data_dir(&etcd, &data).started().await;
+        assert_eq!(member.connect().await.all_at(0).await.unwrap().kvs, before);
+        member.connect().await.put("k", b"etcd later", 0).await;
+        member.stop().await;
         site.refuses(TWO_STORES).await;
         site.sh("mkdir away; mv d/member/state d/member/log/*.log away/");
         site.serves(Some("etcd later"), "last").await;

@@ -7,10 +7,12 @@ use kelson::Server;
 use kelson::internal::bootstrap::etcd_import;
 use kelson::internal::storage::data_dir::DataDir;
 use kelson::internal::storage::fs::{Disk, RealDisk};
+use test_support::member::{Member, initial_cluster};
+use test_support::wait::until;
 
 use super::{GUARD, Site, TWO_STORES, files};
-use crate::common::until;
-use crate::processes::{Member, initial_cluster};
+use crate::helpers::KELSON;
+use crate::helpers::clients::Connect;
 
 const NOT_FINAL: &str = "cannot make the import from etcd final";
 const ETCD_RUNS_AGAIN: &str = "cp -r etcd-later/member/* d/member/";
@@ -30,7 +32,7 @@ fn imported(wal: Option<&'static str>) -> Site {
 async fn etcd_cluster() -> (Site, [Member; 3], String) {
     let site = Site::new().with_snapshot().await;
     let flags = ["--pre-vote=false".to_owned()];
-    let members = ["a", "b", "c"].map(|name| Member::new(site.scratch.0.path(), name).with(&flags));
+    let members = ["a", "b", "c"].map(|name| Member::new(KELSON, site.scratch.0.path(), name).with_flags(&flags));
     let cluster = initial_cluster(&members);
     for Member { name, peer_url, .. } in &members {
         site.sh(&format!(
@@ -45,7 +47,7 @@ async fn etcd_cluster() -> (Site, [Member; 3], String) {
 async fn a_follower_takes_no_part_without_its_guard() {
     let (site, [follower, mut second, mut third], cluster) = etcd_cluster().await;
     // The timeout keeps the follower from campaigning.
-    let mut follower = follower.with(&["--election-timeout=50000".to_owned()]);
+    let mut follower = follower.with_flags(&["--election-timeout=50000"]);
     site.sh(&format!("mkdir a.data/member/wal/{GUARD}.new"));
     second.start(&cluster, "new");
     follower.start(&cluster, "new");

@@ -5,10 +5,10 @@ use kelson::proto::v3electionpb::{CampaignRequest, LeaderRequest};
 use kelson::testing::Cluster;
 use pb::lease_client::LeaseClient;
 use pb::watch_client::WatchClient;
+use test_support::route::Route;
 use tokio::task::JoinHandle;
 
 use super::*;
-use crate::clients::Route;
 
 const TOKEN_TTL: std::time::Duration = std::time::Duration::from_secs(600);
 

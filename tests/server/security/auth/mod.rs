@@ -10,12 +10,18 @@ use kelson::proto::{authpb, etcdserverpb as pb};
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
 use pb::watch_request::RequestUnion;
+use test_support::etcd;
+use test_support::wait::{PATIENCE, until};
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, IntoRequest, Request, Status};
 
-use crate::common::members::{channel, configs, shutdown, start};
-use crate::common::*;
+use crate::helpers::embedded_cluster::{channel, configs, shutdown, start};
+use crate::helpers::grpc::{
+    Duplex, bytes, delete, delete_op, event, get_op, put, put_op, range, refusal, refused, text, then, txn_op,
+    unchanged_since,
+};
+use crate::helpers::test_server::TestServer;
 
 const READ: i32 = 0;
 const WRITE: i32 = 1;
@@ -117,7 +123,7 @@ impl Admin {
 
 #[tokio::test]
 async fn user_and_role_management_matches_etcd() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let mut admin = Admin::new(member.channel());
     let failed = |text: &str| refused(Code::FailedPrecondition, &format!("etcdserver: {text}"));
     let invalid = |text: &str| refused(Code::InvalidArgument, &format!("etcdserver: {text}"));
@@ -175,7 +181,7 @@ async fn user_and_role_management_matches_etcd() {
 
 #[tokio::test]
 async fn kv_requests_require_key_permissions() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     for key in ["a", "b", "c"] {
         member.put(key, "0").await;
     }
@@ -234,7 +240,7 @@ async fn kv_requests_require_key_permissions() {
 
 #[tokio::test]
 async fn lease_cluster_and_maintenance_rpcs_check_permissions() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let lease = member.lease().lease_grant(pb::LeaseGrantRequest { ttl: 600, id: 5 }).await.unwrap().into_inner().id;
     member.kv().put(pb::PutRequest { lease, ..put("c", "1") }).await.unwrap();
     let mut admin = Admin::new(member.channel());
@@ -291,7 +297,7 @@ fn watch(key: &str, range_end: &str) -> pb::WatchRequest {
 
 #[tokio::test]
 async fn watch_requires_read_permission_for_its_lifetime() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let mut admin = Admin::new(member.channel());
     let u = admin.guard().await;
     admin.permit("r", READ, "x", "").await.unwrap();
@@ -370,7 +376,7 @@ async fn jwt_is_invalidated_by_auth_revision_change() {
     std::fs::write(&secret, "known to every member").unwrap();
     let options =
         JwtOptions { sign_method: "HS256".into(), public_key: None, private_key: Some(secret), ttl: 60 * PATIENCE };
-    let member = Member::start_with(Config { auth_token: AuthToken::Jwt(options), ..Config::for_test() }).await;
+    let member = TestServer::start_with(Config { auth_token: AuthToken::Jwt(options), ..Config::for_test() }).await;
     let mut admin = Admin::new(member.channel());
     let u = admin.guard().await;
     member.kv().put(by(&u, put("a", "1"))).await.unwrap();
@@ -450,8 +456,8 @@ const ETCDCTL: &str = "
 
 #[tokio::test]
 async fn etcdctl_auth_output_matches_etcd() {
-    let Some(peers) = crate::stores::peers() else { return };
-    let members = [Member::start_with(Config::for_test()).await, Member::start_etcd(&peers.join("etcd")).await];
+    let Some(peers) = etcd::peers() else { return };
+    let members = [TestServer::start_with(Config::for_test()).await, TestServer::start_etcd(&peers.join("etcd")).await];
     let mut differing = Vec::new();
     for line in ETCDCTL.lines().map(str::trim).filter(|line| !line.is_empty()) {
         let [ours, theirs] = [&members[0], &members[1]].map(|member| {
@@ -481,7 +487,7 @@ fn plain(output: &[u8]) -> String {
 /// User and role names are bbolt keys in snapshot files, which limits them to 32 KiB.
 #[tokio::test]
 async fn names_too_long_for_a_snapshot_are_rejected() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let mut auth = member.auth();
     for (bytes, is_taken) in [(32_768, true), (32_769, false)] {
         let name = "n".repeat(bytes);
@@ -495,7 +501,7 @@ async fn names_too_long_for_a_snapshot_are_rejected() {
 
 #[tokio::test]
 async fn lock_waiter_is_dequeued_after_losing_access() {
-    let member = Member::start().await;
+    let member = TestServer::start().await;
     let mut admin = Admin::new(member.channel());
     let u = admin.guard().await;
     admin.permit("r", READWRITE, "l/", "l0").await.unwrap();

@@ -2,7 +2,7 @@
 //!
 //! The lists are separated by white space. They say nothing about verdicts, which only etcd provides.
 
-use crate::operator::random::Random;
+use test_support::random::Random;
 
 const KEYS: &str = "key=p256 key=p384 key=p521 key=ed25519 key=rsa key=pss";
 const HASHES: &str = "hash=256 hash=384 hash=512 hash=1 hash=224 null=yes signature=wrong";

@@ -30,7 +30,7 @@ impl Key {
             "k256" => ecdsa(&lc::ECDSA_P256K1_SHA256_ASN1_SIGNING, &digest::SHA256),
             "ed25519" => Self::Ed25519(Ed25519KeyPair::generate().unwrap()),
             "rsa" | "pss" => {
-                let der = PrivateKeyDer::from_pem_slice(include_bytes!("../../fixtures/rsa-2048.pem")).unwrap();
+                let der = PrivateKeyDer::from_pem_slice(include_bytes!("../../../fixtures/rsa-2048.pem")).unwrap();
                 let pair = RsaKeyPair::from_pkcs8(der.secret_der()).or_else(|_| RsaKeyPair::from_der(der.secret_der()));
                 Self::Rsa { pair: pair.unwrap(), uses_pss: kind == "pss" }
             }

@@ -19,16 +19,16 @@ use rustls::pki_types::pem::PemObject;
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tempfile::TempDir;
+use test_support::authority::Authority;
+use test_support::etcd::tool;
+use test_support::member::Member;
+use test_support::wait::PATIENCE;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, duplex};
 use tokio::net::{TcpStream, UnixListener};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::chain::Chain;
-use crate::authority::Authority;
-use crate::common::PATIENCE;
-use crate::common::port::free_port;
-use crate::processes::tool;
 
 /// The verdict if the CA file does not load.
 pub const INVALID_CA_FILE: &str = "ca!";
@@ -39,7 +39,7 @@ const PIPE_BYTES: usize = 1 << 17;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The files of the member that verifies the chains.
-struct Member {
+struct Verifier {
     directory: TempDir,
     cert: PathBuf,
     key: PathBuf,
@@ -48,7 +48,7 @@ struct Member {
     roots: RootCertStore,
 }
 
-impl Member {
+impl Verifier {
     fn new() -> Self {
         let (directory, authority) = (tempfile::tempdir().unwrap(), Authority::new("member"));
         let (cert, key) = authority.issue("member", &["127.0.0.1"]).write(directory.path(), "member");
@@ -87,7 +87,7 @@ fn letters(accepted: impl IntoIterator<Item = bool>) -> String {
 
 /// kelson's verdicts, each with the errors behind it.
 pub async fn of_kelson(chains: &[Chain]) -> Vec<(String, Vec<String>)> {
-    let member = Member::new();
+    let member = Verifier::new();
     let tls = TlsConfig {
         cert_file: Some(member.cert.clone()),
         key_file: Some(member.key.clone()),
@@ -137,7 +137,7 @@ pub async fn of_etcd(chains: &[Chain]) -> Vec<String> {
             ca_file.extend(accepted.map(|_| chain.ca_file.as_str()));
             as_server.push(accepted);
         }
-        let member = Member::new();
+        let member = Verifier::new();
         std::fs::write(&member.ca, ca_file).unwrap();
         let (_etcd, addresses) = timeout(PATIENCE, start_etcd(&member)).await.unwrap();
         for (chain, as_server) in batch.iter().zip(as_server) {
@@ -203,20 +203,20 @@ async fn etcdctl_accepts(chain: &Chain) -> Option<bool> {
 }
 
 /// Starts etcd, and returns it with its client and peer addresses.
-async fn start_etcd(member: &Member) -> (Process, [String; 2]) {
-    let [client, peer] = [free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
-    let arguments = format!(
-        "--listen-client-urls=https://{client} --advertise-client-urls=https://{client} --enable-grpc-gateway=false
-        --listen-peer-urls=https://{peer} --initial-advertise-peer-urls=https://{peer}
-        --initial-cluster=default=https://{peer} --cert-file=member.crt --key-file=member.key --trusted-ca-file=ca.crt
-        --peer-cert-file=member.crt --peer-key-file=member.key --peer-trusted-ca-file=ca.crt
-        --peer-skip-client-san-verification --peer-cert-allowed-cn={}",
-        ALLOWED_NAMES.join(",")
-    );
-    let mut etcd = Process::start("etcd", member.directory.path(), &arguments);
+async fn start_etcd(verifier: &Verifier) -> (Member, [String; 2]) {
+    let program = tool("etcd").expect("etcd's programs are in $KELSON_PEERS");
+    let mut etcd = Member::temporary(program, "default")
+        .with_current_dir(verifier.directory.path())
+        .with_schemes("https", "https")
+        .with_flags(&["--cert-file=member.crt", "--key-file=member.key", "--trusted-ca-file=ca.crt"])
+        .with_flags(&["--peer-cert-file=member.crt", "--peer-key-file=member.key", "--peer-trusted-ca-file=ca.crt"])
+        .with_flags(&["--enable-grpc-gateway=false", "--peer-skip-client-san-verification"])
+        .with_flags(&["--peer-cert-allowed-cn", &ALLOWED_NAMES.join(",")]);
+    etcd.start_alone();
     while !etcd.log().contains("serving client traffic securely") {
-        assert!(etcd.0.try_wait().unwrap().is_none(), "{}", etcd.log());
+        assert!(!etcd.has_exited(), "{}", etcd.log());
         sleep(POLL_INTERVAL).await;
     }
-    (etcd, [client, peer])
+    let addresses = [&etcd.client_url, &etcd.peer_url].map(|url| url.replace("https://", ""));
+    (etcd, addresses)
 }

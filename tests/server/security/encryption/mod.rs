@@ -20,15 +20,18 @@ use kelson::proto::kms::key_management_service_server::{KeyManagementService, Ke
 use kelson::proto::kms::{
     DecryptRequest, DecryptResponse, EncryptRequest, EncryptResponse, StatusRequest, StatusResponse,
 };
+use test_support::member::{Member, initial_cluster, start_all};
+use test_support::wait::until;
 use tokio::net::UnixListener;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tonic::{Request, Response, Status};
 
-use crate::common::until;
-use crate::data_files::DATA_FILES;
-use crate::members::metric;
-use crate::processes::{KELSON, Member, initial_cluster, leader, start_all};
+use crate::cluster::multi_process::metric;
+use crate::helpers::KELSON;
+use crate::helpers::clients::Connect;
+use crate::helpers::processes::leader;
+use crate::storage::data_files::DATA_FILES;
 
 /// Marker strings in the test's keys and values.
 const NAMES: [&str; 2] = ["hidden-name", "hidden-text"];
@@ -138,9 +141,9 @@ async fn no_plaintext_key_or_value_reaches_disk() {
     for is_encrypted in [false, true] {
         let name = if is_encrypted { "sealed" } else { "open" };
         let backups = directory.path().join(format!("{name}-backups"));
-        let mut member = Member::new(directory.path(), name).with(&flags(&backups));
+        let mut member = Member::new(KELSON, directory.path(), name).with_flags(&flags(&backups));
         if is_encrypted {
-            member = member.with(&[file.flag()]);
+            member = member.with_flags(&[file.flag()]);
         }
         member.start(&initial_cluster([&member]), "new");
         member.ready().await;
@@ -196,9 +199,9 @@ async fn encrypted_data_files_are_compressed_only_on_request() {
     let directory = tempfile::tempdir().unwrap();
     let (file, value) = (KeyFile::new(directory.path(), &KEYS[..1]), NAMES[1].repeat(20_000));
     for compresses in [false, true] {
-        let mut member = Member::new(directory.path(), &compresses.to_string()).with(&[file.flag()]);
+        let mut member = Member::new(KELSON, directory.path(), &compresses.to_string()).with_flags(&[file.flag()]);
         if compresses {
-            member = member.with(&["--encryption-compress".to_owned()]);
+            member = member.with_flags(&["--encryption-compress"]);
         }
         member.start(&initial_cluster([&member]), "new");
         member.ready().await;
@@ -210,7 +213,7 @@ async fn encrypted_data_files_are_compressed_only_on_request() {
         assert_eq!(in_clear(&member.data), Vec::<PathBuf>::new());
 
         // Either setting reads the files of the other.
-        member = member.with(&[format!("--encryption-compress={}", !compresses)]);
+        member = member.with_flags(&[format!("--encryption-compress={}", !compresses)]);
         member.restart();
         member.ready().await;
         assert!(member.client().get(0, NAMES[0]).await.unwrap().as_ref() == Some(&value));
@@ -222,7 +225,8 @@ async fn snapshot_of_encrypted_data_is_plaintext_only_on_request() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
     let (file, from) = (KeyFile::new(directory.path(), &KEYS[..1]), path("backups"));
-    let mut member = Member::new(directory.path(), "m").with(&flags(Path::new(&from))).with(&[file.flag()]);
+    let mut member =
+        Member::new(KELSON, directory.path(), "m").with_flags(&flags(Path::new(&from))).with_flags(&[file.flag()]);
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     write(&member, 0..20).await;
@@ -273,7 +277,7 @@ async fn snapshot_of_encrypted_data_is_plaintext_only_on_request() {
 async fn wrong_or_missing_key_fails_startup_with_key_id() {
     let directory = tempfile::tempdir().unwrap();
     let file = KeyFile::new(directory.path(), &KEYS[..1]);
-    let mut member = Member::new(directory.path(), "m").with(&[file.flag()]);
+    let mut member = Member::new(KELSON, directory.path(), "m").with_flags(&[file.flag()]);
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     write(&member, 0..3).await;
@@ -328,7 +332,7 @@ async fn resync_stays_encrypted_and_is_not_triggered_by_wrong_key() {
         fs::create_dir(directory.path().join(name)).unwrap();
         let file = KeyFile::new(&directory.path().join(name), &[key]);
         let flags = ["--resync-from-peers".to_owned(), file.flag()];
-        members.push(Member::new(directory.path(), name).with(&flags));
+        members.push(Member::new(KELSON, directory.path(), name).with_flags(&flags));
         files.push(file);
     }
     start_all(&mut members).await;
@@ -377,14 +381,14 @@ async fn recover_salvages_encrypted_data_and_fails_on_missing_key() {
     let directory = tempfile::tempdir().unwrap();
     let file = KeyFile::new(directory.path(), &KEYS[..1]);
     let often = ["--snapshot-count=10".to_owned(), "--snapshot-log-bytes=1".to_owned()];
-    let mut member = Member::new(directory.path(), "m").with(&[file.flag()]).with(&often);
+    let mut member = Member::new(KELSON, directory.path(), "m").with_flags(&[file.flag()]).with_flags(&often);
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     write(&member, 0..60).await;
     until("a snapshot", async || member.log().contains("saved snapshot to disk")).await;
     member.stop().await;
     // Keep the following writes out of any snapshot.
-    member = member.with(&["--snapshot-log-bytes=1000000000".to_owned()]);
+    member = member.with_flags(&["--snapshot-log-bytes=1000000000"]);
     member.restart();
     member.ready().await;
     write(&member, 60..65).await;
@@ -402,8 +406,8 @@ async fn recover_salvages_encrypted_data_and_fails_on_missing_key() {
         let new = directory.path().join(name);
         assert_eq!(in_clear(&new), Vec::<PathBuf>::new());
         let new = new.to_str().unwrap();
-        let recovered = crate::stores::Member::start_with(KELSON, new, None, None, &[&file.flag()]).await;
-        recovered.client().await.all_at(0).await.unwrap().count
+        let recovered = Member::on_data_dir(KELSON, new).with_flags(&[&file.flag()]).started().await;
+        recovered.connect().await.all_at(0).await.unwrap().count
     };
     let (is_made, no_flag) = run(&["recover", old, "--data-dir", directory.path().join("without").to_str().unwrap()]);
     assert!(!is_made);
@@ -444,7 +448,7 @@ fn renewed_with(member: &Member) -> Option<String> {
 #[tokio::test]
 async fn encryption_is_enabled_rotated_and_disabled_online() {
     let directory = tempfile::tempdir().unwrap();
-    let mut member = Member::new(directory.path(), "m").with(&["--snapshot-count=10".to_owned()]);
+    let mut member = Member::new(KELSON, directory.path(), "m").with_flags(&["--snapshot-count=10"]);
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     write(&member, 0..50).await;
@@ -457,7 +461,7 @@ async fn encryption_is_enabled_rotated_and_disabled_online() {
         let (is_done, said) = run(&[tool, member.data.to_str().unwrap(), &file.flag()]);
         assert!(is_done && !member.data.join("member/keys").exists(), "{tool}: {said}");
     }
-    member = member.with(&[file.flag()]);
+    member = member.with_flags(&[file.flag()]);
     // Kill the member at several points of the conversion. Each start resumes it.
     for pause in [0, 100, 400, 1500, 3000] {
         member.restart();
@@ -533,7 +537,7 @@ async fn snapshot_transfer_works_between_members_with_different_keys() {
         let file = KeyFile::new(&directory.path().join(name), &[key]);
         let flags =
             ["--snapshot-count=10", "--snapshot-log-bytes=1", "--snapshot-catchup-entries=1"].map(str::to_owned);
-        members.push(Member::new(directory.path(), name).with(&flags).with(&[file.flag()]));
+        members.push(Member::new(KELSON, directory.path(), name).with_flags(&flags).with_flags(&[file.flag()]));
     }
     start_all(&mut members).await;
     let away = (leader(&members).await + 1) % members.len();
@@ -570,7 +574,7 @@ async fn new_leader_continues_timeline_encrypted_with_another_key() {
         fs::create_dir(directory.path().join(name)).unwrap();
         let file = KeyFile::new(&directory.path().join(name), &[key]);
         let flags = [format!("--backup-dir={}", backups.display()), "--backup-log-interval=50ms".to_owned()];
-        members.push(Member::new(directory.path(), name).with(&flags).with(&[file.flag()]));
+        members.push(Member::new(KELSON, directory.path(), name).with_flags(&flags).with_flags(&[file.flag()]));
     }
     start_all(&mut members).await;
     for writes in [20, 40] {
@@ -681,8 +685,8 @@ async fn kms_is_required_only_at_startup() {
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("kms.sock");
     let plugin = Plugin::start(&socket, "first");
-    let mut member =
-        Member::new(directory.path(), "m").with(&[format!("--encryption-kms=unix://{}", socket.display())]);
+    let mut member = Member::new(KELSON, directory.path(), "m")
+        .with_flags(&[format!("--encryption-kms=unix://{}", socket.display())]);
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     write(&member, 0..5).await;

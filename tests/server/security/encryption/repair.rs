@@ -5,14 +5,18 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::{KEYS, KeyFile, NAMES, damage_log, in_clear, run, write};
-use crate::common::until;
-use crate::data_files::INDEX;
-use crate::processes::{KELSON, Member, initial_cluster, leader, start_all};
-use crate::stores::{self, Client, Seen};
+use test_support::member::{Member, initial_cluster, start_all};
+use test_support::wait::until;
 
-fn client(member: &Member) -> Client {
-    Client(member.route.channel(&member.client_url))
+use super::{KEYS, KeyFile, NAMES, damage_log, in_clear, run, write};
+use crate::helpers::KELSON;
+use crate::helpers::clients::Connect;
+use crate::helpers::dataset::{Seen, StoreClient};
+use crate::helpers::processes::leader;
+use crate::storage::data_files::INDEX;
+
+fn client(member: &Member) -> StoreClient {
+    StoreClient(member.route.channel(&member.client_url))
 }
 
 /// Writes history, leases, a compaction, and values that `in_clear` finds, one of them long.
@@ -57,7 +61,7 @@ async fn a_resync_installs_a_snapshot_under_the_members_current_key() {
     for name in ["a", "b", "c"] {
         fs::create_dir(directory.path().join(name)).unwrap();
         let file = KeyFile::new(&directory.path().join(name), &KEYS[..1]);
-        members.push(Member::new(directory.path(), name).with(&flags.map(str::to_owned)).with(&[file.flag()]));
+        members.push(Member::new(KELSON, directory.path(), name).with_flags(&flags).with_flags(&[file.flag()]));
         key_files.push(file);
     }
     start_all(&mut members).await;
@@ -106,8 +110,8 @@ async fn open_recovered(dir: &Path, flags: &[&str]) -> Seen {
     assert_eq!(in_clear(dir), Vec::<PathBuf>::new());
     let (is_intact, output) = run(&["verify", dir.to_str().unwrap()]);
     assert!(!is_intact && output.contains("--encryption-key-file"), "{output}");
-    let member = stores::Member::start_with(KELSON, dir.to_str().unwrap(), None, None, flags).await;
-    member.client().await.see().await
+    let member = Member::on_data_dir(KELSON, dir.to_str().unwrap()).with_flags(flags).started().await;
+    member.connect().await.see().await
 }
 
 /// The member is killed right after a key rotation, so its WAL has entries under both keys.
@@ -118,7 +122,7 @@ async fn recover_replays_a_separate_wal_with_two_keys_and_changes_nothing() {
     fs::create_dir(&old).unwrap();
     let file = KeyFile::new(directory.path(), &KEYS[..1]);
     let wal = old.join("wal");
-    let mut member = Member::new(&old, "m").with(&[file.flag(), format!("--wal-dir={}", wal.display())]);
+    let mut member = Member::new(KELSON, &old, "m").with_flags(&[file.flag(), format!("--wal-dir={}", wal.display())]);
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     fill(&member).await;
@@ -149,7 +153,7 @@ async fn recover_replays_a_separate_wal_with_two_keys_and_changes_nothing() {
 #[tokio::test]
 async fn recover_encrypts_what_it_reads_from_an_unencrypted_member() {
     let directory = tempfile::tempdir().unwrap();
-    let mut member = Member::new(directory.path(), "m");
+    let mut member = Member::new(KELSON, directory.path(), "m");
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     fill(&member).await;

@@ -2,15 +2,17 @@
 
 use std::fs;
 
+use test_support::member::{Member, initial_cluster};
+use test_support::wait::until;
+
 use super::{KEYS, KeyFile, run};
-use crate::common::until;
-use crate::processes::{Member, initial_cluster};
+use crate::helpers::KELSON;
 
 #[tokio::test]
 async fn encryption_is_complete_only_without_leftovers() {
     const COMPLETE: &str = "everything on the disk has the current key";
     let directory = tempfile::tempdir().unwrap();
-    let mut member = Member::new(directory.path(), "m");
+    let mut member = Member::new(KELSON, directory.path(), "m");
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     let url = member.client_url.clone();
@@ -33,7 +35,7 @@ async fn encryption_is_complete_only_without_leftovers() {
     }
     fs::write(member.data.join("member.key"), "not a leftover").unwrap();
     let file = KeyFile::new(directory.path(), &KEYS[..1]);
-    let mut member = member.with(&[file.flag()]);
+    let mut member = member.with_flags(&[file.flag()]);
     member.restart();
     member.ready().await;
     until("the leftovers are counted", async || explain().contains("with 4 leftovers")).await;

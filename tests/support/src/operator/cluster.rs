@@ -8,7 +8,7 @@ use rustix::process::Signal;
 
 use super::Options;
 use super::client::POLL;
-use super::member::{DATA, Files, Member, Process, Wal};
+use super::instance::{DATA, Files, Instance, Process, Wal};
 use super::model::State;
 use super::oracle::Start;
 use super::random::Random;
@@ -59,7 +59,7 @@ pub struct Cluster<'a> {
     /// Chooses the writes.
     pub data: Random,
     pub dir: PathBuf,
-    pub members: Vec<Member>,
+    pub members: Vec<Instance>,
     /// The last start of each member.
     pub starts: Vec<Start>,
     pub program: Program,
@@ -231,7 +231,7 @@ impl Cluster<'_> {
     }
 
     pub fn save_all(&self) -> Result<Vec<Files>> {
-        Ok(self.members.iter().map(Member::save).collect::<std::io::Result<_>>()?)
+        Ok(self.members.iter().map(Instance::save).collect::<std::io::Result<_>>()?)
     }
 
     pub fn load_all(&mut self, files: &[Files]) -> Result {

@@ -5,7 +5,7 @@ use std::path::Path;
 use super::action::Action;
 use super::client;
 use super::cluster::{Cluster, Imported, Program};
-use super::member::{DATA, Files, Wal};
+use super::instance::{DATA, Files, Wal};
 use super::oracle::{Expect, Outcome};
 use super::report::{Failure, Kind, Result};
 use super::tree::{self, Tree};

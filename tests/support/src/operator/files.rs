@@ -8,7 +8,7 @@ use rustix::process::Signal;
 
 use super::action::Action;
 use super::cluster::{Cluster, ClusterCopy, Program};
-use super::member::{DATA, Files, MEMBER, Wal};
+use super::instance::{DATA, Files, MEMBER, Wal};
 use super::model::State;
 use super::oracle::{Expect, Outcome};
 use super::report::Result;

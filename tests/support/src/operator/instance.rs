@@ -145,7 +145,8 @@ impl Port {
     }
 }
 
-pub struct Member {
+/// The files and ports of one member, which the nemesis gives to one program after another.
+pub struct Instance {
     pub name: char,
     pub root: PathBuf,
     pub wal: Wal,
@@ -154,7 +155,7 @@ pub struct Member {
     pub process: Option<Process>,
 }
 
-impl Member {
+impl Instance {
     pub fn new(name: char, dir: &Path, wal: Wal) -> io::Result<Self> {
         let root = dir.join(name.to_string());
         super::tree::create_dir(&root)?;

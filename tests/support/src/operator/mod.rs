@@ -6,7 +6,7 @@
 //!
 //! Some actions are incidents, which run with and without `--self-heal`: see `incident`.
 //!
-//! `tests/server/nemesis.rs` runs a few seeds, and `jepsen operator` runs many.
+//! `tests/server/operations/nemesis.rs` runs a few seeds, and `jepsen operator` runs many.
 //! `jepsen/README.md` lists the actions and what each may lead to.
 
 mod action;
@@ -15,11 +15,10 @@ mod cluster;
 mod etcd;
 mod files;
 mod incident;
-mod member;
+pub(crate) mod instance;
 mod model;
 mod oracle;
-#[path = "../random.rs"]
-pub(crate) mod random;
+pub mod random;
 pub mod report;
 mod restore;
 mod sequence;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::client;
 use super::cluster::{Cluster, Polls, Program};
-use super::member::{DATA, Member};
+use super::instance::{DATA, Instance};
 use super::model::State;
 use super::report::{Failure, Kind, Result};
 use super::tree::{self, Tree};
@@ -125,7 +125,7 @@ impl Cluster<'_> {
     /// few are left for a quorum.
     pub fn settle(&mut self) -> Result {
         let Some((at, error)) = self.watch(self.timeout())? else { return Ok(()) };
-        let Member { name, process, .. } = &self.members[at];
+        let Instance { name, process, .. } = &self.members[at];
         let message = process.as_ref().map(|process| process.message()).unwrap_or_default();
         Err(Failure::new(Kind::Hung, format!("{name} neither serves nor exits ({error}); its log says: {message}")))
     }
@@ -143,7 +143,7 @@ impl Cluster<'_> {
             pending.retain(|at| self.members[*at].process.is_some());
             let Some(&at) = pending.first().filter(|_| self.has_quorum()) else { return Ok(None) };
             let (port, members) = (self.members[at].client.number, &mut self.members);
-            match client::read_state(port, &mut || polls.spend() || members.iter_mut().any(Member::has_exited)) {
+            match client::read_state(port, &mut || polls.spend() || members.iter_mut().any(Instance::has_exited)) {
                 Ok(state) => {
                     self.check_served(at, state)?;
                     pending.remove(0);

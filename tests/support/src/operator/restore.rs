@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use super::cluster::{Cluster, Imported, Program};
-use super::member::{DATA, MEMBER, Wal};
+use super::instance::{DATA, MEMBER, Wal};
 use super::oracle::{Expect, Outcome};
 use super::report::Result;
 use super::tree::{self, Tree};

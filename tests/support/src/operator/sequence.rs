@@ -5,7 +5,7 @@ use std::path::Path;
 use super::Options;
 use super::action::Action;
 use super::cluster::{Cluster, Program};
-use super::member::{Member, Wal};
+use super::instance::{Instance, Wal};
 use super::model::State;
 use super::oracle::{Expect, Start};
 use super::random::Random;
@@ -98,7 +98,7 @@ impl Cluster<'_> {
     fn set_up(&mut self, size: usize, first: Action) -> Result {
         let wal = self.random.pick(&[Wal::Default, Wal::Default, Wal::Default, Wal::Beside, Wal::Below]);
         for name in ('a'..).take(size) {
-            self.members.push(Member::new(name, &self.dir, wal)?);
+            self.members.push(Instance::new(name, &self.dir, wal)?);
             self.starts.push(Start::default());
         }
         // A start refuses a setting that is given both as a flag and as a variable.

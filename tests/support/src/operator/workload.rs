@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::client;
 use super::cluster::Cluster;
-use super::member::Member;
+use super::instance::Instance;
 use super::model::{Operation, State, integer};
 use super::report::{Failure, Kind, Result};
 
@@ -109,7 +109,8 @@ impl Cluster<'_> {
             }
             let running = self.running();
             let (port, members) = (self.members[running[turn % running.len()]].client.number, &mut self.members);
-            match client::call(port, path, body, &mut || polls.spend() || members.iter_mut().any(Member::has_exited)) {
+            match client::call(port, path, body, &mut || polls.spend() || members.iter_mut().any(Instance::has_exited))
+            {
                 Ok(response) => return Ok(response),
                 Err(error) if done.is_some_and(|done| error.contains(done)) => return Ok(Value::Null),
                 Err(error) if polls.spend() => return Err(Failure::new(Kind::Hung, format!("{path} fails: {error}"))),

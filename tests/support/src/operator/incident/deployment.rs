@@ -12,7 +12,7 @@ use super::network::peer_tls_flags;
 use super::relay::Relays;
 use super::volumes::{self, DATA, Volumes, WAL};
 use crate::operator::client::POLL;
-use crate::operator::member::{Port, Process};
+use crate::operator::instance::{Port, Process};
 use crate::operator::model::State;
 use crate::operator::oracle::JOINED;
 use crate::operator::random::Random;

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::operator::member::{Port, Process};
+use crate::operator::instance::{Port, Process};
 use crate::operator::oracle::JOINED;
 use crate::operator::tree;
 

@@ -12,7 +12,7 @@ use std::thread::{self, JoinHandle};
 
 use parking_lot::Mutex;
 
-use crate::operator::member::Port;
+use crate::operator::instance::Port;
 
 /// The positions of a calling and a called member.
 pub type Link = (usize, usize);

@@ -5,7 +5,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-pub use crate::operator::member::DATA;
+pub use crate::operator::instance::DATA;
 
 pub const WAL: &str = "wal";
 

@@ -1,0 +1,6 @@
+//! Flags, environment variables and configuration files.
+
+mod etcd_parsing;
+mod flags;
+mod legacy_settings;
+mod settings;

@@ -1,0 +1,8 @@
+//! A member's stored state: data files, snapshots, corruption and recovery.
+
+mod data_corruption;
+pub mod data_files;
+mod mvcc;
+mod peer_repair;
+mod snapshot;
+pub mod wal_recovery;

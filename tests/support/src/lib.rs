@@ -1,0 +1,24 @@
+//! Support for kelson's unit, integration, differential and fuzz tests. Start with [`member`].
+//!
+//! This crate does not depend on kelson. If it did, `cargo test --lib` would compile kelson twice
+//! after every edit. The clients that need kelson's types are in `tests/server/helpers`.
+
+pub mod authority;
+pub mod bucket_server;
+pub mod command;
+pub mod etcd;
+pub mod member;
+pub mod namespaces;
+pub mod operator;
+pub mod port;
+pub mod route;
+pub mod scratch;
+pub mod wait;
+
+// `jepsen` compiles the `operator` directory by itself, so the generator is in there.
+pub use operator::random;
+
+/// Prints the reason why a test is skipped.
+pub fn skip(reason: &str) {
+    println!("left out: {reason}");
+}
