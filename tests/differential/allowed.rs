@@ -30,7 +30,7 @@ use crate::step::Step;
 struct Allowed {
     reason: &'static str,
     /// Normalises this difference out of both responses. Returns true if the rule applied.
-    settle: fn(&Step, etcd: &mut Value, kelson: &mut Value) -> bool,
+    normalize: fn(&Step, etcd: &mut Value, kelson: &mut Value) -> bool,
 }
 
 /// Tolerance for a lease's remaining TTL, needed because the two grants are not simultaneous.
@@ -45,44 +45,44 @@ const TARGETS: [&str; 5] = ["key", "version", "create_revision", "mod_revision",
 const ALLOWED: [Allowed; 9] = [
     Allowed {
         reason: "keys_only: etcd 3.7 lost the lease, because it answers from its index; its API says only the value is left out",
-        settle: keys_only_lease,
+        normalize: keys_only_lease,
     },
     Allowed {
         reason: "keys with equal sort values come in any order, and a limit may cut among them: etcd's sort is not stable",
-        settle: equal_sort_values,
+        normalize: equal_sort_values,
     },
-    Allowed { reason: "a lease's remaining seconds depend on when it was granted and asked for", settle: lease_ttl },
+    Allowed { reason: "a lease's remaining seconds depend on when it was granted and asked for", normalize: lease_ttl },
     Allowed {
         reason: "Compact(<= 0) on a store that was never compacted: etcd accepts it once and then has compact revision 0 or -1",
-        settle: compact_nothing,
+        normalize: compact_nothing,
     },
     Allowed {
         reason: "RangeStream also sorts by key, descending; etcd refuses every sort order",
-        settle: range_stream_order,
+        normalize: range_stream_order,
     },
     Allowed {
         reason: "RangeStream by another target than KEY: etcd sorts each chunk and goes on after its last key, so keys come twice or never",
-        settle: range_stream_target,
+        normalize: range_stream_target,
     },
     Allowed {
         reason: "metrics: those of Go's runtime and of the store of version 2 are left out, and there are some of our own",
-        settle: metrics_of_one_side,
+        normalize: metrics_of_one_side,
     },
     Allowed {
         reason: "a range that ends before it begins holds no key: etcd refuses some of them to users with several permissions",
-        settle: range_without_keys,
+        normalize: range_without_keys,
     },
-    Allowed { reason: "alarms come in any order: etcd keeps them in a Go map", settle: alarm_order },
+    Allowed { reason: "alarms come in any order: etcd keeps them in a Go map", normalize: alarm_order },
 ];
 
 /// Normalises all permitted differences and returns the reasons of the rules that applied.
-pub fn settle(step: &Step, etcd: &mut Value, kelson: &mut Value) -> Vec<&'static str> {
+pub fn normalize(step: &Step, etcd: &mut Value, kelson: &mut Value) -> Vec<&'static str> {
     if etcd == kelson {
         return Vec::new();
     }
     let mut reasons = Vec::new();
     for allowed in &ALLOWED {
-        if (allowed.settle)(step, etcd, kelson) {
+        if (allowed.normalize)(step, etcd, kelson) {
             reasons.push(allowed.reason);
         }
         if etcd == kelson {
@@ -93,22 +93,22 @@ pub fn settle(step: &Step, etcd: &mut Value, kelson: &mut Value) -> Vec<&'static
 }
 
 /// A rule that normalises the two responses to one range request.
-type SettleRange = fn(range: &Value, etcd: &mut Value, kelson: &mut Value) -> bool;
+type NormalizeRange = fn(range: &Value, etcd: &mut Value, kelson: &mut Value) -> bool;
 
-/// Calls `settle` for every range of the step, those within transactions included.
-fn ranges(step: &Step, etcd: &mut Value, kelson: &mut Value, settle: SettleRange) -> bool {
+/// Calls `normalize` for every range of the step, those within transactions included.
+fn ranges(step: &Step, etcd: &mut Value, kelson: &mut Value, normalize: NormalizeRange) -> bool {
     let (Some(etcd), Some(kelson)) = (etcd.get_mut("ok"), kelson.get_mut("ok")) else {
         return false;
     };
     match (step, step.call()) {
-        (_, Some(("KV/Range", message))) => settle(message, etcd, kelson),
-        (_, Some(("KV/Txn", message))) => txn_ranges(message, etcd, kelson, settle),
-        (Step::RangeStream(message), _) => settle(message, etcd, kelson),
+        (_, Some(("KV/Range", message))) => normalize(message, etcd, kelson),
+        (_, Some(("KV/Txn", message))) => txn_ranges(message, etcd, kelson, normalize),
+        (Step::RangeStream(message), _) => normalize(message, etcd, kelson),
         _ => false,
     }
 }
 
-fn txn_ranges(request: &Value, etcd: &mut Value, kelson: &mut Value, settle: SettleRange) -> bool {
+fn txn_ranges(request: &Value, etcd: &mut Value, kelson: &mut Value, normalize: NormalizeRange) -> bool {
     let branch = if etcd["succeeded"] == true { "success" } else { "failure" };
     let operations = request[branch].as_array().map_or(&[][..], |list| &list[..]);
     let answers = (etcd.get_mut("responses"), kelson.get_mut("responses"));
@@ -118,9 +118,9 @@ fn txn_ranges(request: &Value, etcd: &mut Value, kelson: &mut Value, settle: Set
     let mut applied = false;
     for (operation, (one, two)) in operations.iter().zip(one.iter_mut().zip(two)) {
         if let (Some(one), Some(two)) = (one.get_mut("response_range"), two.get_mut("response_range")) {
-            applied |= settle(&operation["request_range"], one, two);
+            applied |= normalize(&operation["request_range"], one, two);
         } else if let (Some(one), Some(two)) = (one.get_mut("response_txn"), two.get_mut("response_txn")) {
-            applied |= txn_ranges(&operation["request_txn"], one, two, settle);
+            applied |= txn_ranges(&operation["request_txn"], one, two, normalize);
         }
     }
     applied
@@ -160,7 +160,7 @@ fn equal_sort_values(step: &Step, etcd: &mut Value, kelson: &mut Value) -> bool 
             let end = (start..one.len()).find(|at| sort_value(&one[*at]) != value).unwrap_or(one.len());
             one[start..end].sort_by_key(|kv| kv["key"].to_string());
             two[start..end].sort_by_key(|kv| kv["key"].to_string());
-            if cut && end == one.len() && same_where_both(&one[start..], &two[start..]) {
+            if cut && end == one.len() && common_keys_match(&one[start..], &two[start..]) {
                 // The limit fell inside this group of ties. The number of keys is fixed, but not
                 // which keys are returned.
                 two[start..].clone_from_slice(&one[start..]);
@@ -172,7 +172,7 @@ fn equal_sort_values(step: &Step, etcd: &mut Value, kelson: &mut Value) -> bool 
 }
 
 /// Returns true if every key that is in both lists has the same record in each.
-fn same_where_both(one: &[Value], two: &[Value]) -> bool {
+fn common_keys_match(one: &[Value], two: &[Value]) -> bool {
     two.iter().all(|kv| one.iter().find(|other| other["key"] == kv["key"]).is_none_or(|other| other == kv))
 }
 
@@ -245,7 +245,7 @@ fn range_without_keys(step: &Step, etcd: &mut Value, kelson: &mut Value) -> bool
         let reason = answer["cancel_reason"].as_str().unwrap_or_default();
         answer["error"]["code"] == "PermissionDenied" || reason.contains("code = PermissionDenied")
     };
-    if is_refused(etcd) == is_refused(kelson) || !message.is_some_and(ends_before_it_begins) {
+    if is_refused(etcd) == is_refused(kelson) || !message.is_some_and(has_inverted_range) {
         return false;
     }
     *kelson = etcd.clone();
@@ -253,25 +253,25 @@ fn range_without_keys(step: &Step, etcd: &mut Value, kelson: &mut Value) -> bool
 }
 
 /// Returns true if the request contains a range whose end is not after its start key.
-fn ends_before_it_begins(message: &Value) -> bool {
+fn has_inverted_range(message: &Value) -> bool {
     match message {
-        Value::Array(list) => list.iter().any(ends_before_it_begins),
+        Value::Array(list) => list.iter().any(has_inverted_range),
         Value::Object(fields) => {
             let text = |name: &str| fields.get(name).and_then(Value::as_str).unwrap_or_default();
             let (key, end) = (text("key"), text("range_end"));
-            !end.is_empty() && end != "\0" && end <= key || fields.values().any(ends_before_it_begins)
+            !end.is_empty() && end != "\0" && end <= key || fields.values().any(has_inverted_range)
         }
         _ => false,
     }
 }
 
 fn alarm_order(step: &Step, etcd: &mut Value, kelson: &mut Value) -> bool {
-    let place = match step.method() {
+    let index = match step.method() {
         "Maintenance/Alarm" => "/ok/alarms",
         "Maintenance/Status" => "/ok/errors",
         _ => return false,
     };
-    let lists = [etcd, kelson].map(|answer| answer.pointer_mut(place)?.as_array_mut());
+    let lists = [etcd, kelson].map(|answer| answer.pointer_mut(index)?.as_array_mut());
     let [Some(one), Some(two)] = lists else {
         return false;
     };

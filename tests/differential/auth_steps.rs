@@ -14,19 +14,19 @@ use crate::schema::Schema;
 use crate::step::Step;
 
 /// Number of requests sent while auth is enabled.
-const GUARDED_STEPS: usize = 60;
+const AUTHENTICATED_STEPS: usize = 60;
 /// ID of a temporary watch stream that holds a single watcher.
 const STREAM: u64 = 10;
 
 /// Generator of auth steps.
-pub struct Accounts<'a> {
+pub struct AuthSteps<'a> {
     /// The API's protobuf schema.
     pub schema: &'a Schema,
     /// Generator of non-auth requests.
     pub requests: &'a mut Requests,
 }
 
-impl Accounts<'_> {
+impl AuthSteps<'_> {
     fn call(&self, method: &str, message: &impl Message) -> Step {
         Step::Call { method: method.to_owned(), message: self.schema.request_json(method, &message.encode_to_vec()) }
     }
@@ -42,7 +42,7 @@ impl Accounts<'_> {
 
     /// Returns steps that enable auth, send random requests as various users and disable auth
     /// again. No watch may be open.
-    pub fn guarded(&mut self) -> Vec<Step> {
+    pub fn with_auth_enabled(&mut self) -> Vec<Step> {
         let root = || ROOT.to_owned();
         let mut steps = vec![
             self.call("Auth/UserAdd", &pb::AuthUserAddRequest { name: root(), ..Default::default() }),
@@ -57,7 +57,7 @@ impl Accounts<'_> {
             steps.push(self.call("Auth/UserAdd", &pb::AuthUserAddRequest { name, password, ..Default::default() }));
         }
         steps.push(self.call("Auth/AuthEnable", &pb::AuthEnableRequest {}));
-        for _ in 0..GUARDED_STEPS {
+        for _ in 0..AUTHENTICATED_STEPS {
             match self.random().below(10) {
                 0 | 1 => {
                     let user = self.random().pick(&USERS);

@@ -53,8 +53,8 @@ impl Client {
             self.ready().await?;
             self.grpc.unary(request, path(method), Raw).await
         };
-        match timed(called).await {
-            Ok(answer) => json!({"ok": self.schema.answer_json(method, answer.get_ref())}),
+        match with_timeout(called).await {
+            Ok(answer) => json!({"ok": self.schema.response_json(method, answer.get_ref())}),
             Err(status) => error(&status),
         }
     }
@@ -67,11 +67,11 @@ impl Client {
             let mut stream = self.grpc.server_streaming(request, path(method), Raw).await?.into_inner();
             let mut answers = Vec::new();
             while let Some(answer) = stream.message().await? {
-                answers.push(self.schema.answer_json(method, &answer));
+                answers.push(self.schema.response_json(method, &answer));
             }
             Ok(answers)
         };
-        match timed(called).await {
+        match with_timeout(called).await {
             Ok(answers) => json!({"ok": answers}),
             Err(status) => error(&status),
         }
@@ -88,7 +88,7 @@ impl Client {
             let stream = client.grpc.streaming(requests, path(method), Raw).await?;
             Ok(stream.into_inner())
         });
-        Duplex { method, schema: Arc::clone(&self.schema), requests, answers: Answers::Opening(opening) }
+        Duplex { method, schema: Arc::clone(&self.schema), requests, answers: Responses::Opening(opening) }
     }
 
     fn request<T>(&self, message: T) -> Request<T> {
@@ -109,17 +109,17 @@ pub struct Duplex {
     method: &'static str,
     schema: Arc<Schema>,
     requests: mpsc::Sender<Bytes>,
-    answers: Answers,
+    answers: Responses,
 }
 
-enum Answers {
+enum Responses {
     Opening(tokio::task::JoinHandle<Result<Streaming<Bytes>, Status>>),
     Open(Box<Streaming<Bytes>>),
 }
 
 impl Drop for Duplex {
     fn drop(&mut self) {
-        if let Answers::Opening(opening) = &self.answers {
+        if let Responses::Opening(opening) = &self.answers {
             opening.abort();
         }
     }
@@ -137,13 +137,13 @@ impl Duplex {
     pub async fn next(&mut self) -> Result<Value, Value> {
         loop {
             match &mut self.answers {
-                Answers::Opening(opening) => {
+                Responses::Opening(opening) => {
                     let opened = opening.await.map_err(|error| json!({"error": error.to_string()}))?;
-                    self.answers = Answers::Open(Box::new(opened.map_err(|status| error(&status))?));
+                    self.answers = Responses::Open(Box::new(opened.map_err(|status| error(&status))?));
                 }
-                Answers::Open(stream) => {
+                Responses::Open(stream) => {
                     return match stream.message().await {
-                        Ok(Some(bytes)) => Ok(self.schema.answer_json(self.method, &bytes)),
+                        Ok(Some(bytes)) => Ok(self.schema.response_json(self.method, &bytes)),
                         Ok(None) => Err(json!({"error": "the stream has ended"})),
                         Err(status) => Err(error(&status)),
                     };
@@ -153,7 +153,7 @@ impl Duplex {
     }
 }
 
-async fn timed<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+async fn with_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     match tokio::time::timeout(CALL_TIMEOUT, call).await {
         Ok(result) => result,
         Err(_) => Err(Status::unknown(format!("no answer within {CALL_TIMEOUT:?}"))),

@@ -33,13 +33,13 @@ fn collect(path: &str, one: &Value, two: &Value, found: &mut Vec<String>) {
                 collect(&format!("{path}[{index}]"), one, two, found);
             }
         }
-        _ if one != two => found.push(format!("{path}: {}, not {}", shown(two), shown(one))),
+        _ if one != two => found.push(format!("{path}: {}, not {}", abbreviate(two), abbreviate(one))),
         _ => {}
     }
 }
 
 /// Formats a value on one line, truncating it if necessary.
-pub fn shown(value: &Value) -> String {
+pub fn abbreviate(value: &Value) -> String {
     let text = value.to_string();
     match text.char_indices().nth(VALUE_CHARS_MAX) {
         Some((end, _)) => format!("{}… ({} bytes)", &text[..end], text.len()),

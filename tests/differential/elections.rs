@@ -44,7 +44,7 @@ pub fn begin(schema: &Schema, requests: &mut Requests) -> Vec<Step> {
 
 /// Returns the steps that follow a successful campaign. Sometimes the leader key is made stale, as
 /// if the leader had been deposed.
-pub fn in_office(requests: &mut Requests, campaign: &Value, leader: &Value) -> Vec<Step> {
+pub fn steps_after_campaign(requests: &mut Requests, campaign: &Value, leader: &Value) -> Vec<Step> {
     let random = &mut requests.random;
     let mut leader = leader.clone();
     if random.percent(20) {

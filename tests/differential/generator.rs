@@ -9,7 +9,7 @@ use kelson::proto::etcdserverpb as pb;
 use serde_json::{Value, json};
 use test_support::random::Random;
 
-use crate::auth_steps::Accounts;
+use crate::auth_steps::AuthSteps;
 use crate::elections;
 use crate::requests::{COLD, LEASES, Now, Requests, cold};
 use crate::schema::Schema;
@@ -140,7 +140,7 @@ impl Generator {
                 self.requests.now.compacted = self.requests.now.compacted.max(compacted);
             }
             Step::Call { method, message } if method == "Election/Campaign" && answer.get("ok").is_some() => {
-                let steps = elections::in_office(&mut self.requests, message, &answer["ok"]["leader"]);
+                let steps = elections::steps_after_campaign(&mut self.requests, message, &answer["ok"]["leader"]);
                 steps.into_iter().rev().for_each(|step| self.queue.push_front(step));
             }
             Step::WatchCreate { stream, message } if *stream < STREAMS && answer["canceled"] != true => {
@@ -215,7 +215,7 @@ impl Generator {
             }
             830..=834 => self.compact(),
             835..=889 => self.lease(),
-            890..=899 => self.leaders(),
+            890..=899 => self.elections(),
             900..=969 => self.watch(),
             970..=977 => {
                 let page = requests.random.pick(&PAGES);
@@ -227,10 +227,10 @@ impl Generator {
             }
             985..=987 => self.cluster(),
             988..=993 => {
-                let change = self.accounts().change();
+                let change = self.auth_steps().change();
                 self.queue.push_back(change);
             }
-            994 => self.guarded(),
+            994 => self.with_auth_enabled(),
             995..=997 => self.alarm(),
             _ if self.with_large => self.too_large(),
             _ => self.cluster(),
@@ -383,7 +383,7 @@ impl Generator {
 
     /// Queues lock and election steps. Skipped during an alarm, because existing holders could not
     /// be deleted.
-    fn leaders(&mut self) {
+    fn elections(&mut self) {
         if !self.alarms.is_empty() {
             return self.push("Lease/LeaseLeases", &pb::LeaseLeasesRequest {});
         }
@@ -391,13 +391,13 @@ impl Generator {
         self.queue.extend(steps);
     }
 
-    fn accounts(&mut self) -> Accounts<'_> {
-        Accounts { schema: &self.schema, requests: &mut self.requests }
+    fn auth_steps(&mut self) -> AuthSteps<'_> {
+        AuthSteps { schema: &self.schema, requests: &mut self.requests }
     }
 
     /// Queues a period with auth enabled. All watches are closed first, because kelson cancels
     /// watches that lose their permission and etcd does not.
-    fn guarded(&mut self) {
+    fn with_auth_enabled(&mut self) {
         if !self.alarms.is_empty() {
             return self.push("Auth/AuthStatus", &pb::AuthStatusRequest {});
         }
@@ -405,7 +405,7 @@ impl Generator {
             self.sync(stream);
             self.queue.push_back(Step::WatchClose(stream));
         }
-        let steps = self.accounts().guarded();
+        let steps = self.auth_steps().with_auth_enabled();
         self.queue.extend(steps);
         (0..STREAMS).for_each(|stream| self.open(stream));
     }

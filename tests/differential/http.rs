@@ -23,7 +23,7 @@ pub struct Http {
 }
 
 /// An HTTP response.
-struct Answer {
+struct HttpResponse {
     status: u16,
     kind: String,
     body: String,
@@ -66,7 +66,7 @@ impl Http {
             return Ok(json!({ "error": body }));
         }
         let decoded = DynamicMessage::deserialize(method.output(), &body).map_err(|error| error.to_string())?;
-        let ok = schema.answer_json(name, &decoded.encode_to_vec());
+        let ok = schema.response_json(name, &decoded.encode_to_vec());
         let mut told = json!({ "ok": ok, "type": answer.kind });
         // Non-canonical JSON, such as a number that should be quoted, also counts as a difference.
         if to_json(&decoded) != body {
@@ -79,7 +79,7 @@ impl Http {
 /// Fetches an endpoint and returns it in comparable form. For `/metrics`, only names and types are
 /// kept.
 pub async fn page(endpoint: &str, path: &str) -> Result<Value, String> {
-    let Answer { status, kind, body } = exchange(endpoint, "GET", path, None, "").await?;
+    let HttpResponse { status, kind, body } = exchange(endpoint, "GET", path, None, "").await?;
     let lines: BTreeSet<&str> = match path {
         "/metrics" => body.lines().filter_map(|line| line.strip_prefix("# TYPE ")).collect(),
         // Health checks are listed in any order.
@@ -95,7 +95,13 @@ fn to_json(message: &DynamicMessage) -> Value {
 }
 
 /// Sends one request on a new connection.
-async fn exchange(endpoint: &str, method: &str, path: &str, token: Option<&str>, body: &str) -> Result<Answer, String> {
+async fn exchange(
+    endpoint: &str,
+    method: &str,
+    path: &str,
+    token: Option<&str>,
+    body: &str,
+) -> Result<HttpResponse, String> {
     let token = token.map(|token| format!("authorization: {token}\r\n")).unwrap_or_default();
     let request = format!(
         "{method} {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{token}content-length: {}\r\n\r\n{body}",
@@ -117,15 +123,15 @@ async fn exchange(endpoint: &str, method: &str, path: &str, token: Option<&str>,
         lines.find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value.to_owned())
     };
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
-    Ok(Answer {
+    Ok(HttpResponse {
         status: status.ok_or_else(|| format!("{path}: no status in {head:?}"))?,
         kind: header("content-type").unwrap_or_default(),
-        body: if header("transfer-encoding").is_some() { joined(body) } else { body.to_owned() },
+        body: if header("transfer-encoding").is_some() { decode_chunked(body) } else { body.to_owned() },
     })
 }
 
 /// Decodes a chunked body.
-fn joined(mut body: &str) -> String {
+fn decode_chunked(mut body: &str) -> String {
     let mut whole = String::new();
     while let Some((len, rest)) = body.split_once("\r\n") {
         let len = usize::from_str_radix(len, 16).unwrap_or(0);

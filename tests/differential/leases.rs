@@ -23,7 +23,7 @@ struct Lease {
 impl Leases {
     /// Records a step that lasted `took`. If its TTLs differ for a permitted reason, changes kelson's
     /// by the permitted amount and returns the reason.
-    pub fn settle(&mut self, step: &Step, took: Duration, etcd: &Value, kelson: &mut Value) -> Option<&'static str> {
+    pub fn normalize(&mut self, step: &Step, took: Duration, etcd: &Value, kelson: &mut Value) -> Option<&'static str> {
         if let Some(("Lock/Lock" | "Election/Campaign" | "Election/Proclaim" | "Election/Resign", call)) = step.call() {
             let id = call["lease"].as_i64().or(call["leader"]["lease"].as_i64())?;
             self.0.entry(id).or_default().etcd_may_have_renewed = true;

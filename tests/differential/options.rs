@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, Command, value_parser};
-use test_support::etcd::{search_dir, tool};
+use test_support::etcd::{etcd_tool, search_dir};
 
 /// Parsed command-line options.
 pub struct Options {
@@ -88,7 +88,7 @@ impl Options {
 
 /// Returns the path of the reference etcd binary.
 fn etcd_binary() -> Result<PathBuf, String> {
-    tool("etcd").ok_or_else(|| {
+    etcd_tool("etcd").ok_or_else(|| {
         format!(
             "no etcd in {}: unpack etcd-v3.7.3-linux-amd64.tar.gz from https://github.com/etcd-io/etcd/releases, or \
              build it with `git clone --branch v3.7.3 https://github.com/etcd-io/etcd && make -C etcd build`, put the \

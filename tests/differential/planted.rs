@@ -4,7 +4,7 @@ use serde_json::{Map, Value, json};
 use test_support::random::Random;
 
 /// Changes one randomly chosen leaf value in a response.
-pub fn spoil(answer: &mut Value, random: &mut Random) {
+pub fn corrupt_response(answer: &mut Value, random: &mut Random) {
     let leaves = leaves(answer);
     let mut left = random.below(leaves.max(1));
     if leaves == 0 || !change(answer, &mut left) {

@@ -59,13 +59,13 @@ async fn responses_match_etcd_recording() {
     for (line, recorded) in RECORDED.lines().enumerate() {
         let mut recorded: Value = serde_json::from_str(recorded).unwrap();
         let step: Step = serde_json::from_value(recorded["step"].take()).unwrap();
-        recent.push_back(format!("  {} {}", line + 1, diff::shown(&json!(step))));
+        recent.push_back(format!("  {} {}", line + 1, diff::abbreviate(&json!(step))));
         if recent.len() > STEPS_SHOWN {
             recent.pop_front();
         }
         let (mut etcd, mut kelson) = (recorded["answer"].take(), session.take(&step).await);
-        settle_lease_ttl(&step, &etcd, &mut kelson);
-        allowed::settle(&step, &mut etcd, &mut kelson);
+        normalize_lease_ttl(&step, &etcd, &mut kelson);
+        allowed::normalize(&step, &mut etcd, &mut kelson);
         let found = diff::differences(&etcd, &kelson);
         if !found.is_empty() {
             let steps = recent.iter().cloned().collect::<Vec<_>>().join("\n");
@@ -80,7 +80,7 @@ async fn responses_match_etcd_recording() {
 }
 
 /// Normalises a lease's remaining TTL, which depends on the time since the grant.
-fn settle_lease_ttl(step: &Step, etcd: &Value, kelson: &mut Value) {
+fn normalize_lease_ttl(step: &Step, etcd: &Value, kelson: &mut Value) {
     let (one, two) = (etcd["ok"]["TTL"].as_i64(), kelson["ok"]["TTL"].as_i64());
     if let (Some(one), Some(two), "Lease/LeaseTimeToLive") = (one, two, step.method())
         && one >= 0

@@ -26,7 +26,7 @@ use crate::{allowed, diff, planted};
 const STEPS_SHOWN: usize = 12;
 const PROGRESS_EVERY: u64 = 500;
 /// Time to wait for a server to exit after its connection breaks.
-const END_PAUSE: Duration = Duration::from_secs(1);
+const EXIT_WAIT: Duration = Duration::from_secs(1);
 
 /// One comparison of two servers.
 struct Run<'a> {
@@ -56,7 +56,7 @@ pub async fn run(options: &Options) -> Result<(), String> {
     let (name, binary) = &options.candidate;
     let etcd = start("etcd", &options.etcd).await;
     let candidate = start(name, binary).await;
-    let sessions = [begin(&etcd, &schema).await?, begin(&candidate, &schema).await?];
+    let sessions = [open_session(&etcd, &schema).await?, open_session(&candidate, &schema).await?];
     println!("comparing {name} with etcd: --requests {} --seed {}", options.requests, options.seed);
     let mut run = Run {
         options,
@@ -77,16 +77,16 @@ pub async fn run(options: &Options) -> Result<(), String> {
     // Keep multi-megabyte requests out of recorded fixtures.
     let with_large = options.record.is_none();
     let mut generator = Generator::new(schema, options.seed, with_large);
-    while run.taken < options.requests && !run.is_over() {
+    while run.taken < options.requests && !run.is_finished() {
         let step = generator.next();
         let answer = run.take(&step).await?;
         generator.learn(&step, &answer);
-        if options.hash && !run.is_over() {
+        if options.hash && !run.is_finished() {
             run.take(&Step::Call { method: "Maintenance/HashKV".to_owned(), message: json!({}) }).await?;
         }
     }
     for step in generator.finish() {
-        if !run.is_over() {
+        if !run.is_finished() {
             run.take(&step).await?;
         }
     }
@@ -101,13 +101,13 @@ async fn start(name: &str, binary: &Path) -> Member {
     member
 }
 
-async fn begin(server: &Member, schema: &Arc<Schema>) -> Result<Session, String> {
+async fn open_session(server: &Member, schema: &Arc<Schema>) -> Result<Session, String> {
     let client = Client::connect(server.client_url.trim_start_matches("http://"), Arc::clone(schema)).await;
     Session::begin(client.map_err(|error| format!("{}: {error}", server.name))?).await
 }
 
 impl Run<'_> {
-    fn is_over(&self) -> bool {
+    fn is_finished(&self) -> bool {
         self.options.plant.is_none() && (self.diverged || self.differences >= self.options.differences_max)
     }
 
@@ -122,7 +122,7 @@ impl Run<'_> {
         let clock = Clock::system();
         let began = clock.now();
         let (mut etcd, mut kelson) = tokio::join!(one.take(step), two.take(step));
-        if let Some(reason) = self.leases.settle(step, clock.now() - began, &etcd, &mut kelson) {
+        if let Some(reason) = self.leases.normalize(step, clock.now() - began, &etcd, &mut kelson) {
             *self.settled.entry(reason).or_default() += 1;
         }
         self.check_alive([&etcd, &kelson]).await?;
@@ -130,10 +130,10 @@ impl Run<'_> {
         if let Some(broken) =
             ["timeout", "violations", "violation", "ended"].iter().find(|name| etcd.get(name).is_some())
         {
-            let told = self.recent.iter().map(told).collect::<Vec<_>>().join("\n");
+            let told = self.recent.iter().map(describe_step).collect::<Vec<_>>().join("\n");
             return Err(format!(
                 "etcd itself does not hold what is expected of any server: {broken} in {}\n{told}",
-                diff::shown(&etcd)
+                diff::abbreviate(&etcd)
             ));
         }
         if self.options.record.is_some() {
@@ -143,14 +143,14 @@ impl Run<'_> {
         let spoil = self.options.plant.is_some_and(|plant| self.planting.next().is_multiple_of(plant));
         if spoil {
             self.planted += 1;
-            planted::spoil(&mut kelson, &mut self.planting);
+            planted::corrupt_response(&mut kelson, &mut self.planting);
         }
-        for reason in allowed::settle(step, &mut etcd, &mut kelson) {
+        for reason in allowed::normalize(step, &mut etcd, &mut kelson) {
             *self.settled.entry(reason).or_default() += 1;
         }
         let found = diff::differences(&etcd, &kelson);
         if found.is_empty() == spoil {
-            self.tell(&found, &etcd, &kelson);
+            self.report(&found, &etcd, &kelson);
             if self.options.hold {
                 let ports = self.servers.iter().map(|server| format!("{} at {}", server.name, server.client_url));
                 println!("  both wait as they are, {}; Ctrl-C ends them", ports.collect::<Vec<_>>().join(" and "));
@@ -175,10 +175,10 @@ impl Run<'_> {
         for (server, answer) in self.servers.iter_mut().zip(answers) {
             if answer["error"]["message"] == "transport error" {
                 // The connection breaks before the process is gone.
-                tokio::time::sleep(END_PAUSE).await;
+                tokio::time::sleep(EXIT_WAIT).await;
             }
             if server.has_exited() {
-                let told = self.recent.iter().map(told).collect::<Vec<_>>().join("\n");
+                let told = self.recent.iter().map(describe_step).collect::<Vec<_>>().join("\n");
                 let last = json!(self.recent.back().map(|(_, step)| step));
                 let log = server.log_tail();
                 return Err(format!(
@@ -198,13 +198,13 @@ impl Run<'_> {
     }
 
     /// Reports a difference, or an undetected planted one, with the preceding steps.
-    fn tell(&mut self, found: &[String], etcd: &Value, kelson: &Value) {
+    fn report(&mut self, found: &[String], etcd: &Value, kelson: &Value) {
         self.differences += 1;
         println!("\ndifference {} at step {}:", self.differences, self.taken);
-        self.recent.iter().for_each(|step| println!("  {}", told(step)));
+        self.recent.iter().for_each(|step| println!("  {}", describe_step(step)));
         println!("  the last one in full: {}", json!(self.recent.back().map(|(_, step)| step)));
-        println!("  etcd:   {}", diff::shown(etcd));
-        println!("  {}: {}", self.options.candidate.0, diff::shown(kelson));
+        println!("  etcd:   {}", diff::abbreviate(etcd));
+        println!("  {}: {}", self.options.candidate.0, diff::abbreviate(kelson));
         found.iter().for_each(|line| println!("    {line}"));
         let full = std::env::temp_dir().join(format!("kelson-differential-{}.json", self.differences));
         if let Err(error) = fs::write(&full, json!({"etcd": etcd, "other": kelson}).to_string()) {
@@ -241,8 +241,8 @@ impl Run<'_> {
     }
 }
 
-fn told((position, step): &(u64, Step)) -> String {
-    format!("{position:6} {}", diff::shown(&json!(step)))
+fn describe_step((position, step): &(u64, Step)) -> String {
+    format!("{position:6} {}", diff::abbreviate(&json!(step)))
 }
 
 /// Returns the step's label for the statistics.

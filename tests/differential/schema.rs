@@ -69,7 +69,7 @@ impl Schema {
     }
 
     /// Decodes a response of `method` into JSON.
-    pub fn answer_json(&self, method: &str, bytes: &[u8]) -> Value {
+    pub fn response_json(&self, method: &str, bytes: &[u8]) -> Value {
         self.decode(&self.methods[method].1, bytes)
     }
 

@@ -36,7 +36,7 @@ impl Session {
     pub async fn take(&mut self, step: &Step) -> Value {
         let mut answer = match step {
             Step::Gateway { method, message } => {
-                let (client, message) = (&self.client, self.addressed(message));
+                let (client, message) = (&self.client, self.with_member_id(message));
                 let called =
                     self.http.call(&client.endpoint, client.token.as_deref(), &client.schema, method, &message);
                 called.await.unwrap_or_else(|error| json!({ "violation": error }))
@@ -45,7 +45,7 @@ impl Session {
                 http::page(&self.client.endpoint, path).await.unwrap_or_else(|error| json!({ "violation": error }))
             }
             Step::Call { method, message } => {
-                let message = self.addressed(message);
+                let message = self.with_member_id(message);
                 let mut answer = self.client.call(method, &message).await;
                 if method == "Auth/Authenticate" {
                     self.client.token = answer["ok"]["token"].as_str().map(str::to_owned);
@@ -79,7 +79,7 @@ impl Session {
     }
 
     /// Returns `message` with the [`OWN_MEMBER`] placeholder replaced by the server's member ID.
-    fn addressed(&self, message: &Value) -> Value {
+    fn with_member_id(&self, message: &Value) -> Value {
         let mut message = message.clone();
         if message.get("memberID").is_some_and(|id| id == OWN_MEMBER) {
             message["memberID"] = Value::from(self.member_id);

@@ -37,7 +37,7 @@ pub struct WatchStream {
     ended: Option<Value>,
 }
 
-enum Answer {
+enum Response {
     Created(Value),
     Canceled(i64),
     Progress(i64),
@@ -66,8 +66,8 @@ impl WatchStream {
         let created = async {
             loop {
                 match self.next().await {
-                    Answer::Created(created) => return created,
-                    Answer::Ended => return json!({"ended": self.ended}),
+                    Response::Created(created) => return created,
+                    Response::Ended => return json!({"ended": self.ended}),
                     _ => {}
                 }
             }
@@ -86,8 +86,8 @@ impl WatchStream {
         let canceled = async {
             loop {
                 match self.next().await {
-                    Answer::Canceled(id) if id == watch_id => return json!("canceled"),
-                    Answer::Ended => return json!({"ended": self.ended}),
+                    Response::Canceled(id) if id == watch_id => return json!("canceled"),
+                    Response::Ended => return json!({"ended": self.ended}),
                     _ => {}
                 }
             }
@@ -121,7 +121,7 @@ impl WatchStream {
             self.duplex.send(&json!({"progress_request": {}})).await;
             let answered = async {
                 while !self.active.is_empty() {
-                    if matches!(self.next().await, Answer::Progress(at) if at >= revision) {
+                    if matches!(self.next().await, Response::Progress(at) if at >= revision) {
                         break;
                     }
                     if self.ended.is_some() {
@@ -134,20 +134,20 @@ impl WatchStream {
         }
     }
 
-    async fn next(&mut self) -> Answer {
+    async fn next(&mut self) -> Response {
         if self.ended.is_some() {
-            return Answer::Ended;
+            return Response::Ended;
         }
         match self.duplex.next().await {
             Ok(message) => self.take(message),
             Err(error) => {
                 self.ended = Some(error);
-                Answer::Ended
+                Response::Ended
             }
         }
     }
 
-    fn take(&mut self, message: Value) -> Answer {
+    fn take(&mut self, message: Value) -> Response {
         let flag = |name: &str| message[name] == true;
         let watch_id = message["watch_id"].as_i64().unwrap_or(0);
         let header = message["header"]["revision"].as_i64().unwrap_or(0);
@@ -157,14 +157,14 @@ impl WatchStream {
                 self.newest.remove(&watch_id);
                 self.progress = 0;
             }
-            return Answer::Created(message);
+            return Response::Created(message);
         }
         if flag("canceled") {
             if !self.active.remove(&watch_id) {
                 self.violations.push(format!("a watcher that does not exist was canceled: {message}"));
             }
             self.received.entry(watch_id).or_default().push(message);
-            return Answer::Canceled(watch_id);
+            return Response::Canceled(watch_id);
         }
         if message.get("events").is_none() {
             if watch_id != NO_WATCHER {
@@ -175,10 +175,10 @@ impl WatchStream {
                 let newest = self.newest.entry(*watcher).or_default();
                 *newest = (*newest).max(header);
             }
-            return Answer::Progress(header);
+            return Response::Progress(header);
         }
         self.events(watch_id, header, message);
-        Answer::Events
+        Response::Events
     }
 
     fn events(&mut self, watch_id: i64, header: i64, message: Value) {

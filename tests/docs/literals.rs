@@ -23,7 +23,7 @@ pub fn literals(source: &str) -> Vec<Literal> {
             here.find('\n').unwrap_or(here.len())
         } else if let Some(string) = here.strip_prefix('"') {
             let end = end_of_string(string);
-            found.push(Literal { text: plain(&string[..end]), is_error: is_error_attribute(source, here) });
+            found.push(Literal { text: normalize(&string[..end]), is_error: is_error_attribute(source, here) });
             end + 2
         } else if here.starts_with("r\"") && !is_word || here.starts_with("r#\"") {
             let end = if here.starts_with("r#") { "\"#" } else { "\"" };
@@ -57,7 +57,7 @@ fn is_error_attribute(source: &str, here: &str) -> bool {
 }
 
 /// Unescapes a literal and replaces its format placeholders with `…`.
-fn plain(source: &str) -> String {
+fn normalize(source: &str) -> String {
     let mut text = String::new();
     let mut chars = source.chars().peekable();
     while let Some(c) = chars.next() {

@@ -153,7 +153,7 @@ fn example_commands_and_flags_exist() {
                     name(&page.path)
                 );
             }
-            for args in shell::own_commands(&block.text) {
+            for args in shell::kelson_commands(&block.text) {
                 commands.entry(args).or_insert_with(|| name(&page.path));
             }
         }
@@ -225,7 +225,7 @@ fn every_metric_is_documented() {
 }
 
 /// Returns every string literal in the source, with its path relative to `src/`.
-fn texts() -> Vec<(String, Literal)> {
+fn source_literals() -> Vec<(String, Literal)> {
     let src = root().join("src");
     let paths = files(&src, "rs").into_iter();
     let read = |path: PathBuf| {
@@ -248,7 +248,7 @@ fn documented_errors() -> Vec<(String, Option<String>)> {
 #[test]
 fn documented_errors_exist_in_source() {
     // The file ends with a table of codes, which its unit test compares with etcd's.
-    let (texts, status) = (texts(), read("src/api/grpc/errors.rs"));
+    let (texts, status) = (source_literals(), read("src/api/grpc/errors.rs"));
     let codes = status.split_once("let table").expect("the table of codes").1;
     let mut findings = Vec::new();
     for (error, code) in documented_errors() {
@@ -269,7 +269,7 @@ fn documented_errors_exist_in_source() {
 #[test]
 fn every_error_is_documented() {
     let documented = documented_errors();
-    let errors = texts().into_iter().filter(|(_, literal)| literal.is_error);
+    let errors = source_literals().into_iter().filter(|(_, literal)| literal.is_error);
     let errors =
         errors.filter(|(file, literal)| !INTERNAL_ERRORS.iter().any(|inner| file == inner || literal.text == *inner));
     let has_words = |text: &str| text.chars().filter(|c| c.is_alphabetic()).count() > 3;

@@ -5,14 +5,14 @@ const KEYWORDS: [&str; 6] = ["until", "while", "if", "do", "then", "!"];
 
 /// Returns the arguments of every kelson invocation in `script`, including those through the
 /// `etcd`, `etcdctl` and `etcdutl` aliases.
-pub fn own_commands(script: &str) -> Vec<Vec<String>> {
+pub fn kelson_commands(script: &str) -> Vec<Vec<String>> {
     let mut found = Vec::new();
     let mut chars = script.chars().collect::<Vec<_>>().into_iter().peekable();
     read(&mut chars, &mut found, false);
-    found.into_iter().filter_map(own).collect()
+    found.into_iter().filter_map(kelson_arguments).collect()
 }
 
-fn own(words: Vec<String>) -> Option<Vec<String>> {
+fn kelson_arguments(words: Vec<String>) -> Option<Vec<String>> {
     let is_before = |word: &String| KEYWORDS.contains(&&**word) || (word.contains('=') && !word.starts_with('-'));
     let mut words = words.into_iter().skip_while(is_before);
     let program = words.next()?;
@@ -91,5 +91,5 @@ fn finds_commands_in_pipelines_substitutions_and_loops() {
                   etcdctl txn <<'END'\nkelson no\nEND\nuntil etcdutl x; do kelson … y > z; done";
     let expected: [&[&str]; 5] =
         [&["ctl", "lease", "grant", "60"], &["--name", "a", "--b", "c d"], &["ctl", "txn"], &["utl", "x"], &["y"]];
-    assert_eq!(own_commands(script), expected);
+    assert_eq!(kelson_commands(script), expected);
 }

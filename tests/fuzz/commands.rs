@@ -156,27 +156,27 @@ impl Target for Commands {
             Err(error) => return Verdict::Refused(error.to_string()),
         };
         let (one, other) = (Store::new(), Store::new());
-        let mut answers = String::new();
+        let mut responses = String::new();
         for command in every_kind().iter().take(6).chain(&commands) {
             let (applied, effects) = one.apply(command);
             let (applied_there, effects_there) = other.apply(command);
             assert_eq!(applied, applied_there, "{command:?}");
             assert_eq!((effects.events, effects.lease), (effects_there.events, effects_there.lease));
-            answers = format!("{:?}", applied.response.err());
+            responses = format!("{:?}", applied.response.err());
         }
         assert_same(&one, &other, "two members");
         let records = one.view().records().into_iter().map(Ok);
         let rebuilt = Store::restore(one.meta(), &DataFiles::in_memory(), records).unwrap();
         assert_same(&one, &rebuilt, "before and after a restart");
         while !one.compact_slice(i64::MAX, 10).done {}
-        assert_eq!(one.hash_kv(0), other.hash_kv(0), "compaction frees what nobody sees");
+        assert_eq!(one.hash_kv(0), other.hash_kv(0), "compaction frees only invisible records");
         for (at, command) in commands.iter().enumerate() {
             if let Command::Txn(txn) = command {
                 drop(one.view().txn(txn));
-                answers.push_str(if at == 0 { " read" } else { "" });
+                responses.push_str(if at == 0 { " read" } else { "" });
             }
         }
-        Verdict::Accepted(answers)
+        Verdict::Accepted(responses)
     }
 }
 

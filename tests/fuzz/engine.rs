@@ -28,7 +28,7 @@ const KEPT_MAX: usize = 512;
 /// Number of distinct findings after which a target stops.
 const FINDINGS_MAX: usize = 8;
 /// Maximum number of attempts to shrink a failing input.
-const SHORTENINGS_MAX: usize = 2000;
+const SHRINKS_MAX: usize = 2000;
 /// Limit on how much one input may raise the peak address space. A new thread's heap alone reserves
 /// 64 MiB.
 const MEMORY_BYTES_MAX: u64 = 384 << 20;
@@ -36,7 +36,7 @@ const MEMORY_BYTES_MAX: u64 = 384 << 20;
 const CORPUS_FILES_MAX: usize = 40;
 /// A run with at least this many inputs must have both accepted and rejected some. A timed run may
 /// have fewer.
-const TELLING_INPUTS: u64 = 100;
+const SIGNIFICANT_INPUTS: u64 = 100;
 /// Interval between progress lines in a timed run.
 const PROGRESS: Duration = Duration::from_secs(20);
 
@@ -119,7 +119,7 @@ pub fn fuzz<T: Target>(make: impl FnOnce() -> T) {
     };
     let mut random = Random::new(seed ^ u64::from(crc32fast::hash(T::NAME.as_bytes())));
     run.start();
-    let mut said = Duration::ZERO;
+    let mut output = Duration::ZERO;
     loop {
         let goes_on = match budget {
             Budget::Iterations(count) => run.counts.inputs < count,
@@ -129,9 +129,9 @@ pub fn fuzz<T: Target>(make: impl FnOnce() -> T) {
             break;
         }
         run.step(&mut random);
-        if matches!(budget, Budget::Until(_)) && clock.now() > said + PROGRESS {
-            said = clock.now();
-            eprintln!("{} after {} s, seed {seed}", run.line(), said.as_secs());
+        if matches!(budget, Budget::Until(_)) && clock.now() > output + PROGRESS {
+            output = clock.now();
+            eprintln!("{} after {} s, seed {seed}", run.line(), output.as_secs());
         }
     }
     println!("{} in {} ms, seed {seed}", run.line(), clock.now().as_millis());
@@ -178,8 +178,8 @@ struct Run<T> {
 
 impl<T: Target> Run<T> {
     fn new(make: impl FnOnce() -> T) -> Self {
-        static ALONE: Mutex<()> = Mutex::new(());
-        let alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+        static RUN_LOCK: Mutex<()> = Mutex::new(());
+        let alone = RUN_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         // Create the target under the lock, because its setup also allocates.
         let mut target = make();
         let mut pool = target.seeds();
@@ -187,15 +187,15 @@ impl<T: Target> Run<T> {
         assert!(!pool.is_empty(), "{} has nothing to begin with", T::NAME);
         let given = pool.len();
         let (kinds, counts, findings) = Default::default();
-        note_panics();
-        let current = fs::File::create(found_dir(T::NAME).join("current")).unwrap();
+        record_panics();
+        let current = fs::File::create(findings_dir(T::NAME).join("current")).unwrap();
         Self { target, pool, given, kinds, counts, findings, current, peak: peak_bytes(), _alone: alone }
     }
 
     fn start(&mut self) {
         for at in 0..self.given {
             let input = self.pool[at].clone();
-            self.judge(&input);
+            self.evaluate(&input);
         }
         self.counts = Counts::default();
     }
@@ -208,7 +208,7 @@ impl<T: Target> Run<T> {
         for _ in 0..=random.below(MUTATIONS_MAX) {
             self.target.mutate(&mut input, &other, random);
         }
-        if self.judge(&input) && self.pool.len() < self.given + KEPT_MAX {
+        if self.evaluate(&input) && self.pool.len() < self.given + KEPT_MAX {
             self.pool.push(input);
         }
     }
@@ -218,7 +218,7 @@ impl<T: Target> Run<T> {
     }
 
     /// Runs an input and returns true if its outcome is of a new kind.
-    fn judge(&mut self, input: &[u8]) -> bool {
+    fn evaluate(&mut self, input: &[u8]) -> bool {
         self.counts.inputs += 1;
         match self.attempt(input) {
             Ok(verdict) => {
@@ -229,9 +229,9 @@ impl<T: Target> Run<T> {
                 self.kinds.insert(verdict.kind())
             }
             Err(reason) => {
-                if self.findings.iter().all(|(known, _)| place(known) != place(&reason)) {
-                    let short = self.shorten(input, &reason);
-                    let path = keep(T::NAME, &short);
+                if self.findings.iter().all(|(known, _)| finding_key(known) != finding_key(&reason)) {
+                    let short = self.shrink(input, &reason);
+                    let path = save_finding(T::NAME, &short);
                     self.findings.push((reason, path));
                 }
                 false
@@ -240,18 +240,18 @@ impl<T: Target> Run<T> {
     }
 
     /// Shrinks `input` to the shortest variant found that fails in the same way.
-    fn shorten(&mut self, input: &[u8], reason: &str) -> Vec<u8> {
+    fn shrink(&mut self, input: &[u8], reason: &str) -> Vec<u8> {
         let mut best = input.to_vec();
         let mut tries = 0;
         let mut part = best.len().next_power_of_two() / 2;
         while part > 0 {
             let mut at = 0;
-            while at < best.len() && tries < SHORTENINGS_MAX {
+            while at < best.len() && tries < SHRINKS_MAX {
                 let mut shorter = best[..at].to_vec();
                 shorter.extend_from_slice(&best[(at + part).min(best.len())..]);
                 tries += 1;
                 match self.attempt(&shorter) {
-                    Err(same) if place(&same) == place(reason) => best = shorter,
+                    Err(same) if finding_key(&same) == finding_key(reason) => best = shorter,
                     _ => at += part,
                 }
             }
@@ -294,7 +294,7 @@ impl<T: Target> Run<T> {
             write!(text, "\n{reason}\n  KELSON_FUZZ_INPUT={path} cargo test --test fuzz {name}").unwrap();
         }
         assert!(self.findings.is_empty(), "{}, seed {seed}:{text}", T::NAME);
-        if self.counts.inputs < TELLING_INPUTS {
+        if self.counts.inputs < SIGNIFICANT_INPUTS {
             return println!("{}: too few inputs to tell whether it is any good", T::NAME);
         }
         assert!(self.counts.accepted > 0, "{} never gets past the first check", T::NAME);
@@ -316,14 +316,14 @@ pub fn corpus_dir(name: &str) -> PathBuf {
 }
 
 /// Creates and returns the directory for a target's failing inputs.
-fn found_dir(name: &str) -> PathBuf {
+fn findings_dir(name: &str) -> PathBuf {
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("fuzz").join(name);
     fs::create_dir_all(&dir).unwrap();
     dir
 }
 
-fn keep(name: &str, input: &[u8]) -> PathBuf {
-    let path = found_dir(name).join(name_of(input));
+fn save_finding(name: &str, input: &[u8]) -> PathBuf {
+    let path = findings_dir(name).join(name_of(input));
     fs::write(&path, input).unwrap();
     path
 }
@@ -333,9 +333,9 @@ fn name_of(input: &[u8]) -> String {
 }
 
 /// Returns the key that deduplicates findings: the panic location, or the message without digits.
-fn place(reason: &str) -> String {
+fn finding_key(reason: &str) -> String {
     match reason.split_once(": ") {
-        Some((place, _)) if place.contains(".rs") => place.to_owned(),
+        Some((index, _)) if index.contains(".rs") => index.to_owned(),
         _ => reason.chars().filter(|c| !c.is_ascii_digit()).take(60).collect(),
     }
 }
@@ -343,23 +343,23 @@ fn place(reason: &str) -> String {
 /// Panics since the last input began, in any thread.
 static PANICS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 /// True while the panic hook records panics instead of printing them.
-static NOTING: AtomicBool = AtomicBool::new(false);
+static IS_RECORDING: AtomicBool = AtomicBool::new(false);
 
 fn panics() -> MutexGuard<'static, Vec<String>> {
     PANICS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn note_panics() {
+fn record_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         let print = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
-            if !NOTING.load(Ordering::Acquire) {
+            if !IS_RECORDING.load(Ordering::Acquire) {
                 return print(info);
             }
-            let place = info.location().map_or_else(String::new, |at| format!("{}:{}", at.file(), at.line()));
+            let index = info.location().map_or_else(String::new, |at| format!("{}:{}", at.file(), at.line()));
             let text = info.payload_as_str().unwrap_or("not a text");
-            panics().push(format!("{place}: {text}"));
+            panics().push(format!("{index}: {text}"));
         }));
     });
 }
@@ -372,9 +372,9 @@ fn attempt<T: Target>(target: &mut T, input: &[u8], current: &fs::File, peak: &m
     current.write_all_at(input, 0).unwrap();
     current.set_len(input.len() as u64).unwrap();
     panics().clear();
-    NOTING.store(true, Ordering::Release);
+    IS_RECORDING.store(true, Ordering::Release);
     let verdict = catch_unwind(AssertUnwindSafe(|| target.run(input)));
-    NOTING.store(false, Ordering::Release);
+    IS_RECORDING.store(false, Ordering::Release);
     let before = std::mem::replace(peak, peak_bytes());
     let grown = peak.saturating_sub(before);
     let is_expected = |panic: &String| T::MAY_PANIC.iter().any(|part| panic.contains(part));

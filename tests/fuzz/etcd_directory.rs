@@ -22,7 +22,7 @@ use super::snapshot_file::in_memory;
 const MEMBER: u64 = 0xf492_7a4b_c576_a057;
 const CONSISTENT_INDEX: u64 = 17;
 const HASH_BYTES: usize = 32;
-const DAMAGES_MAX: usize = 4;
+const CORRUPTIONS_MAX: usize = 4;
 
 /// Flags in the script's first byte that select what to corrupt.
 const REQUESTS: u8 = 1;
@@ -74,10 +74,10 @@ fn log(requests: Vec<Vec<u8>>) -> Vec<u8> {
     encode(MEMBER, 1, &entries, state, &Snapshot::default())
 }
 
-fn damage(bytes: &mut Vec<u8>, script: &mut Script<'_>) {
+fn corrupt(bytes: &mut Vec<u8>, script: &mut Script<'_>) {
     let places: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
-    for _ in 0..DAMAGES_MAX {
-        if !script.is_over() && !places.is_empty() {
+    for _ in 0..CORRUPTIONS_MAX {
+        if !script.is_exhausted() && !places.is_empty() {
             mutate::patch(bytes, &places, script);
         }
     }
@@ -101,14 +101,14 @@ impl Target for EtcdDirectory {
         let mut requests = requests();
         if what & REQUESTS != 0 {
             let which = script.below_byte(requests.len());
-            damage(&mut requests[which], &mut script);
+            corrupt(&mut requests[which], &mut script);
         }
         let (mut log, mut database) = (log(requests), self.database.clone());
         if what & LOG != 0 {
-            damage(&mut log, &mut script);
+            corrupt(&mut log, &mut script);
         }
         if what & DATABASE != 0 {
-            damage(&mut database, &mut script);
+            corrupt(&mut database, &mut script);
         }
         self.made += 1;
         let data_dir = self.directory.path().join(self.made.to_string());

@@ -23,7 +23,7 @@ use super::mutate::{self, Script};
 use super::snapshot_file::in_memory;
 
 const PAGE_BYTES: usize = 4096;
-const DAMAGES_MAX: usize = 3;
+const CORRUPTIONS_MAX: usize = 3;
 
 pub struct MemberDirectory {
     runtime: Runtime,
@@ -55,16 +55,16 @@ impl MemberDirectory {
             hash
         });
         let mut files = BTreeMap::new();
-        read_below(&data_dir, &data_dir, &mut files);
+        read_tree(&data_dir, &data_dir, &mut files);
         Self { runtime, files, hash }
     }
 }
 
-fn read_below(root: &Path, dir: &Path, files: &mut BTreeMap<PathBuf, Vec<u8>>) {
+fn read_tree(root: &Path, dir: &Path, files: &mut BTreeMap<PathBuf, Vec<u8>>) {
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            read_below(root, &path, files);
+            read_tree(root, &path, files);
         } else {
             files.insert(path.strip_prefix(root).unwrap().to_owned(), fs::read(&path).unwrap());
         }
@@ -108,8 +108,8 @@ impl Target for MemberDirectory {
         let file = files.get_mut(&name).expect("it was just listed");
         let places: Vec<usize> = (0..file.len()).filter(|at| file[*at] != 0).collect();
         let is_forged = script.0.get(3).is_some_and(|how| how % 8 == 4);
-        for _ in 0..DAMAGES_MAX {
-            if !script.is_over() {
+        for _ in 0..CORRUPTIONS_MAX {
+            if !script.is_exhausted() {
                 mutate::patch(file, &places, &mut script);
             }
         }

@@ -231,7 +231,7 @@ pub struct Script<'a>(pub &'a [u8]);
 
 impl Script<'_> {
     /// Returns true if the script is exhausted.
-    pub fn is_over(&self) -> bool {
+    pub fn is_exhausted(&self) -> bool {
         self.0.is_empty()
     }
 

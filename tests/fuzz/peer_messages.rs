@@ -210,23 +210,25 @@ async fn send(
             let request: peer::AppendRequest = decode(message)?;
             let request = peer::AppendRequest { envelope, vote: request.vote.and(old), ..request };
             admit(&request.envelope)?;
-            let mut answers = node.handle_append_stream(futures_util::stream::iter([request]));
-            let answer = answers.next().await.ok_or("the stream ends")?;
-            answer.map(drop).map_err(|error| error.to_string())
+            let mut responses = node.handle_append_stream(futures_util::stream::iter([request]));
+            let response = responses.next().await.ok_or("the stream ends")?;
+            response.map(drop).map_err(|error| error.to_string())
         }
         Kind::Heartbeat => {
             let request: peer::AppendRequest = decode(message)?;
             let request = peer::AppendRequest { envelope, vote: request.vote.and(old), ..request };
-            unanswered(node.handle_heartbeat(request).await)
+            ignore_response(node.handle_heartbeat(request).await)
         }
         Kind::Vote => {
             let request: peer::VoteRequest = decode(message)?;
-            unanswered(node.handle_vote(peer::VoteRequest { envelope, vote: request.vote.and(old), ..request }).await)
+            ignore_response(
+                node.handle_vote(peer::VoteRequest { envelope, vote: request.vote.and(old), ..request }).await,
+            )
         }
         Kind::Transfer => {
             let request: peer::TransferLeaderRequest = decode(message)?;
             let from_leader = request.from_leader.and(old);
-            unanswered(
+            ignore_response(
                 node.handle_transfer_leader(peer::TransferLeaderRequest { envelope, from_leader, ..request }).await,
             )
         }
@@ -236,7 +238,7 @@ async fn send(
             let head = peer::SnapshotHead { envelope, vote: head.vote.and(old), ..head };
             let chunks = futures_util::stream::iter([chunk.slice(..chunk.len() / 2), chunk.slice(chunk.len() / 2..)]);
             let is_huge = head.bytes > 1 << 50;
-            let answered = unanswered(node.handle_snapshot(head, Box::pin(chunks)).await);
+            let answered = ignore_response(node.handle_snapshot(head, Box::pin(chunks)).await);
             let is_well_refused =
                 answered.as_ref().is_err_and(|error| error.contains("disk space") || error.contains("malformed"));
             assert!(!is_huge || is_well_refused, "a head that announces {} bytes: {answered:?}", head.bytes);
@@ -245,8 +247,8 @@ async fn send(
         Kind::Propose => {
             let request: peer::ProposeRequest = decode(message)?;
             admit(&request.envelope.or(envelope))?;
-            let proposal = newer(request.proposal, inputs);
-            unanswered(node.handle_propose(peer::ProposeRequest { envelope, proposal }).await)
+            let proposal = with_next_sequence(request.proposal, inputs);
+            ignore_response(node.handle_propose(peer::ProposeRequest { envelope, proposal }).await)
         }
         Kind::Change => {
             let mut request: peer::ChangeRequest = decode(message)?;
@@ -259,7 +261,7 @@ async fn send(
             if matches!(&request.change, Some(peer::change_request::Change::Remove(remove)) if Some(remove.id) == me) {
                 return Err("not itself".to_owned());
             }
-            unanswered(node.handle_change(request).await)
+            ignore_response(node.handle_change(request).await)
         }
         Kind::Members => {
             let request: peer::MembersRequest = decode(message)?;
@@ -267,13 +269,13 @@ async fn send(
             admit(&request.envelope)
         }
         Kind::Appended => {
-            let answer = codec::decode_append_response(decode(message)?).map_err(|error| error.to_string())?;
-            assert_eq!(codec::decode_append_response(codec::encode_append_response(answer.clone())), Ok(answer));
+            let response = codec::decode_append_response(decode(message)?).map_err(|error| error.to_string())?;
+            assert_eq!(codec::decode_append_response(codec::encode_append_response(response.clone())), Ok(response));
             Ok(())
         }
         Kind::Voted => {
-            let answer = codec::decode_vote_response(decode(message)?).map_err(|error| error.to_string())?;
-            assert_eq!(codec::decode_vote_response(codec::encode_vote_response(&answer)), Ok(answer));
+            let response = codec::decode_vote_response(decode(message)?).map_err(|error| error.to_string())?;
+            assert_eq!(codec::decode_vote_response(codec::encode_vote_response(&response)), Ok(response));
             Ok(())
         }
         Kind::HashKv => {
@@ -299,7 +301,7 @@ fn decode<T: Message + Default>(message: &[u8]) -> Result<T, String> {
     T::decode(Bytes::copy_from_slice(message)).map_err(|error| error.to_string())
 }
 
-fn unanswered<T>(result: Result<T, RequestError>) -> Result<(), String> {
+fn ignore_response<T>(result: Result<T, RequestError>) -> Result<(), String> {
     match result {
         Ok(_) => Ok(()),
         Err(RequestError::Rejected(refused)) => Err(refused.to_string()),
@@ -308,7 +310,7 @@ fn unanswered<T>(result: Result<T, RequestError>) -> Result<(), String> {
 }
 
 /// Gives the proposal a fresh sequence number, so that it is not skipped as a duplicate.
-fn newer(proposal: Bytes, inputs: u64) -> Bytes {
+fn with_next_sequence(proposal: Bytes, inputs: u64) -> Bytes {
     let mut bytes = proposal.to_vec();
     if let Some(sequence) = bytes.get_mut(8..16) {
         sequence.copy_from_slice(&(inputs + 1000).to_le_bytes());

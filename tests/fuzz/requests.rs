@@ -26,9 +26,9 @@ use super::peer_messages::{check, confine_urls};
 /// Maximum number of messages sent per stream.
 const MESSAGES_MAX: usize = 4;
 /// Maximum number of responses read per stream.
-const ANSWERS_MAX: usize = 8;
+const RESPONSES_MAX: usize = 8;
 /// Time to wait for a response on a call that may block indefinitely.
-const LISTEN: Duration = Duration::from_millis(10);
+const RESPONSE_WAIT: Duration = Duration::from_millis(10);
 
 pub struct Requests {
     runtime: Runtime,
@@ -198,7 +198,7 @@ impl Target for Requests {
             answered
         });
         match answered {
-            Ok(answers) => Verdict::Accepted(format!("{name} {}", if answers == 0 { "without" } else { "with" })),
+            Ok(responses) => Verdict::Accepted(format!("{name} {}", if responses == 0 { "without" } else { "with" })),
             Err(status) => Verdict::Refused(format!("{name} {:?} {}", status.code(), status.message())),
         }
     }
@@ -221,25 +221,25 @@ fn confine(method: &str, message: Vec<u8>, socket_dir: &Path) -> Vec<u8> {
 }
 
 /// Returns true if the RPC may block until another client acts.
-fn is_endless(path: &str) -> bool {
+fn may_block(path: &str) -> bool {
     ["/Watch", "/Observe", "/Lock", "/Campaign"].iter().any(|name| path.ends_with(name))
 }
 
 /// Sends `messages` and returns the number of responses received.
 async fn call(channel: Channel, path: String, messages: Vec<Vec<u8>>) -> Result<usize, Status> {
-    let listen = if is_endless(&path) { LISTEN } else { Duration::MAX };
+    let listen = if may_block(&path) { RESPONSE_WAIT } else { Duration::MAX };
     let mut grpc = Grpc::new(channel);
     grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
     let messages = tokio_stream::iter(messages.into_iter().map(Bytes::from));
     let path = path.parse().expect("a method's path");
-    let Ok(answers) = tokio::time::timeout(listen, grpc.streaming(Request::new(messages), path, Raw)).await else {
+    let Ok(responses) = tokio::time::timeout(listen, grpc.streaming(Request::new(messages), path, Raw)).await else {
         return Ok(0);
     };
-    let mut answers = answers?.into_inner();
+    let mut responses = responses?.into_inner();
     let mut heard = 0;
-    while heard < ANSWERS_MAX {
-        let Ok(answer) = tokio::time::timeout(listen, answers.message()).await else { break };
-        if answer?.is_none() {
+    while heard < RESPONSES_MAX {
+        let Ok(response) = tokio::time::timeout(listen, responses.message()).await else { break };
+        if response?.is_none() {
             break;
         }
         heard += 1;

@@ -23,14 +23,14 @@ use super::metadata;
 use super::mutate::{self, Script};
 use super::transfer::install;
 
-const DAMAGES_MAX: usize = 6;
+const CORRUPTIONS_MAX: usize = 6;
 const HASH_BYTES: usize = 32;
 const PAGE_HEADER: usize = 16;
 const META_BYTES: usize = 64;
 
 /// Flags in the script's second byte.
-const MEND_META: u8 = 1;
-const MEND_HASH: u8 = 2;
+const FIX_META: u8 = 1;
+const FIX_HASH: u8 = 2;
 const INSTALL: u8 = 4;
 /// Requires two bits, which makes this slowest operation less frequent.
 const RESTORE: u8 = 8 | 16;
@@ -58,7 +58,7 @@ impl SnapshotFile {
     pub fn new() -> Self {
         let directory = in_memory();
         let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/etcd-3.7.3.snapshot");
-        let bases = vec![Base::new(own_file(directory.path())), Base::new(fs::read(fixture).unwrap())];
+        let bases = vec![Base::new(kelson_snapshot(directory.path())), Base::new(fs::read(fixture).unwrap())];
         Self { directory, bases, restored: 0 }
     }
 
@@ -74,7 +74,7 @@ pub fn in_memory() -> TempDir {
 }
 
 /// Returns a kelson snapshot of a store that has applied every kind of command.
-fn own_file(directory: &Path) -> Vec<u8> {
+fn kelson_snapshot(directory: &Path) -> Vec<u8> {
     let store = Store::new();
     for command in every_kind().iter().chain(&every_kind()[..6]) {
         store.apply(command);
@@ -93,7 +93,7 @@ impl Target for SnapshotFile {
     fn seeds(&mut self) -> Vec<Vec<u8>> {
         let mut seeds = Vec::new();
         for base in 0..2 {
-            for how in [0, MEND_HASH | INSTALL, MEND_META | MEND_HASH | RESTORE, MEND_META | MEND_HASH | INSTALL] {
+            for how in [0, FIX_HASH | INSTALL, FIX_META | FIX_HASH | RESTORE, FIX_META | FIX_HASH | INSTALL] {
                 seeds.push(vec![base, how]);
                 seeds.push(vec![base, how, 0, 9, 9, 0, 3]);
                 seeds.push(vec![base, how, 0, 60, 1, 7, 255]);
@@ -108,16 +108,16 @@ impl Target for SnapshotFile {
         let base = &self.bases[script.below_byte(self.bases.len())];
         let how = script.byte();
         let mut file = base.bytes.clone();
-        for _ in 0..DAMAGES_MAX {
-            if !script.is_over() {
+        for _ in 0..CORRUPTIONS_MAX {
+            if !script.is_exhausted() {
                 mutate::patch(&mut file, &base.places, &mut script);
             }
         }
-        if how & MEND_META != 0 {
-            mend_metas(&mut file);
+        if how & FIX_META != 0 {
+            fix_meta_checksums(&mut file);
         }
-        if how & MEND_HASH != 0 {
-            mend_hash(&mut file);
+        if how & FIX_HASH != 0 {
+            fix_hash(&mut file);
         }
         fs::write(self.path(), &file).unwrap();
         let read = read_all(&self.path());
@@ -188,7 +188,7 @@ fn exercise(store: &Store) {
 }
 
 /// Recomputes the checksums of both bbolt meta pages.
-fn mend_metas(file: &mut [u8]) {
+fn fix_meta_checksums(file: &mut [u8]) {
     for at in [0, 4096] {
         let Some(meta) = file.get_mut(at + PAGE_HEADER..at + PAGE_HEADER + META_BYTES) else { continue };
         let checksum = meta[..56]
@@ -199,7 +199,7 @@ fn mend_metas(file: &mut [u8]) {
 }
 
 /// Pads the database to a multiple of 512 bytes and appends a valid SHA-256 trailer.
-fn mend_hash(file: &mut Vec<u8>) {
+fn fix_hash(file: &mut Vec<u8>) {
     let len = file.len().saturating_sub(HASH_BYTES).next_multiple_of(512);
     file.resize(len, 0);
     let hash = digest(&SHA256, file);

@@ -19,7 +19,7 @@ use super::mutate;
 use super::snapshot_file::in_memory;
 
 const FILES: [&str; 4] = ["cert", "key", "ca", "crl"];
-const LINE_LETTERS: usize = 64;
+const LINE_CHARS: usize = 64;
 
 pub struct TlsFiles {
     directory: TempDir,
@@ -83,7 +83,7 @@ impl Target for TlsFiles {
                 let more = files[at].clone();
                 files[at].extend(more);
             }
-            3..=6 if files[at].starts_with(b"-----BEGIN") => change_within(&mut files[at], random),
+            3..=6 if files[at].starts_with(b"-----BEGIN") => mutate_der(&mut files[at], random),
             _ => mutate::bytes(&mut files[at], &others[at], random),
         }
         files.iter_mut().for_each(|file| file.truncate(4096));
@@ -117,24 +117,24 @@ impl Target for TlsFiles {
 }
 
 /// Mutates the DER bytes of a PEM file's first block.
-fn change_within(file: &mut Vec<u8>, random: &mut Random) {
+fn mutate_der(file: &mut Vec<u8>, random: &mut Random) {
     let text = String::from_utf8_lossy(file).into_owned();
     let label = text.lines().next().unwrap_or_default().trim_start_matches("-----BEGIN ").trim_end_matches('-');
     let Ok((_, mut der)) = <(SectionKind, Vec<u8>)>::from_pem_slice(file) else { return };
     mutate::bytes(&mut der, &[], random);
     let letters = base64(&der);
-    let lines = letters.as_bytes().chunks(LINE_LETTERS).map(|line| String::from_utf8_lossy(line).into_owned() + "\n");
+    let lines = letters.as_bytes().chunks(LINE_CHARS).map(|line| String::from_utf8_lossy(line).into_owned() + "\n");
     *file = format!("-----BEGIN {label}-----\n{}-----END {label}-----\n", lines.collect::<String>()).into_bytes();
 }
 
 fn base64(bytes: &[u8]) -> String {
-    const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let mut out = String::new();
     for part in bytes.chunks(3) {
         let bits = part.iter().chain(&[0, 0]).take(3).fold(0_u32, |bits, byte| bits << 8 | u32::from(*byte));
         for letter in 0..4 {
             let at = (bits >> (18 - 6 * letter) & 63) as usize;
-            out.push(if letter <= part.len() { char::from(LETTERS[at]) } else { '=' });
+            out.push(if letter <= part.len() { char::from(ALPHABET[at]) } else { '=' });
         }
     }
     out

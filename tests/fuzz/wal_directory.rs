@@ -21,12 +21,12 @@ use kelson::internal::storage::wal::{Completion, LogEntry, Wal, WalOptions, WalS
 
 use super::engine::{Target, Verdict};
 use super::mutate::{self, Script};
-use super::wal_records::mend_record;
+use super::wal_records::fix_crc;
 
 const DIR: &str = "/log";
 const SEGMENT_BYTES: u64 = 4 * PAGE_BYTES as u64;
 const STEPS_MAX: usize = 24;
-const DAMAGES_MAX: usize = 6;
+const CORRUPTIONS_MAX: usize = 6;
 
 pub struct WalDirectory;
 
@@ -80,7 +80,7 @@ impl Target for WalDirectory {
             }
         }
         let Builder { log, early, .. } = builder;
-        let before = seen(&log);
+        let before = read_state(&log);
         drop(log);
         let original = read_files(&*disk);
         let states = replay(&original);
@@ -88,19 +88,19 @@ impl Target for WalDirectory {
 
         let mut files = original.clone();
         let mut trusted = true;
-        for _ in 0..DAMAGES_MAX {
-            if script.is_over() {
+        for _ in 0..CORRUPTIONS_MAX {
+            if script.is_exhausted() {
                 break;
             }
-            trusted &= damage(&mut files, &early, &mut script);
+            trusted &= corrupt(&mut files, &early, &mut script);
         }
         write_files(&*disk, &original, &files);
-        let at_least = stated_durable(&original, &files);
+        let at_least = durable_position(&original, &files);
         let log = match Wal::open(disk.clone(), Path::new(DIR), WalOptions { must_exist: true, ..options() }) {
             Ok((log, _)) => log,
             Err(error) => return Verdict::Refused(error.to_string()),
         };
-        let found = seen(&log);
+        let found = read_state(&log);
         let first = found.recovered.first_index;
         let follow = found.entries.iter().zip(first..).all(|(entry, index)| entry.index == index);
         assert!(follow, "entries without a gap");
@@ -109,20 +109,20 @@ impl Target for WalDirectory {
             let prefix = prefix.unwrap_or_else(|| panic!("the log never was what it is now: {found:?}"));
             assert!(prefix >= at_least, "{at_least} records were durable by what is intact, {prefix} came back");
         }
-        goes_on(log, disk, found);
+        assert_appendable(log, disk, found);
         Verdict::Accepted(if trusted { "damaged" } else { "forged" }.into())
     }
 }
 
 /// Asserts that the recovered WAL accepts an append and that the entry survives a reopen.
-fn goes_on(log: Wal, disk: Arc<SimDisk>, found: State) {
+fn assert_appendable(log: Wal, disk: Arc<SimDisk>, found: State) {
     let next = found.recovered.last.map_or(found.recovered.first_index, |(index, _)| index + 1);
     let entry = LogEntry { index: next, term: 1 << 40, kind: 1, payload: Bytes::from_static(b"behind") };
     wait(|done| log.append(vec![entry.clone()], done));
     drop(log);
     let (log, recovered) = Wal::open(disk, Path::new(DIR), options()).unwrap();
     assert_eq!(recovered.last, Some((next, entry.term)), "{recovered:?}");
-    assert_eq!(seen(&log).entries.last(), Some(&entry));
+    assert_eq!(read_state(&log).entries.last(), Some(&entry));
 }
 
 fn wait(start: impl FnOnce(Completion)) {
@@ -138,7 +138,7 @@ struct State {
     entries: Vec<LogEntry>,
 }
 
-fn seen(log: &Wal) -> State {
+fn read_state(log: &Wal) -> State {
     let recovered = log.state();
     let entries = log.read(recovered.first_index, u64::MAX, usize::MAX).unwrap();
     State { recovered, entries }
@@ -233,7 +233,7 @@ fn write_files(disk: &dyn Disk, original: &Files, files: &Files) {
 
 /// Applies one corruption. Returns true if it is a disk fault that recovery must detect, and false
 /// for a forgery.
-fn damage(files: &mut Files, early: &Files, script: &mut Script<'_>) -> bool {
+fn corrupt(files: &mut Files, early: &Files, script: &mut Script<'_>) -> bool {
     let kind = script.byte() % 5;
     let Some(name) = files.keys().nth(script.below_byte(files.len().max(1))).cloned() else { return true };
     let file = files.get_mut(&name).expect("it was just listed");
@@ -272,7 +272,7 @@ fn damage(files: &mut Files, early: &Files, script: &mut Script<'_>) -> bool {
                 let to = (offset + field + width).min(offset + len);
                 let from = (offset + field).min(to);
                 file[from..to].copy_from_slice(&value[..to - from]);
-                mend_record(&mut file[offset..]);
+                fix_crc(&mut file[offset..]);
             }
             false
         }
@@ -292,11 +292,11 @@ fn damage(files: &mut Files, early: &Files, script: &mut Script<'_>) -> bool {
 }
 
 /// A record's offset and length.
-type Place = (usize, usize);
+type RecordLocation = (usize, usize);
 
 /// Parses a segment into its header, its record locations and its bytes with the tail pages merged
 /// in.
-fn records(file: &[u8]) -> Option<(SegmentHeader, Vec<Place>, Vec<u8>)> {
+fn records(file: &[u8]) -> Option<(SegmentHeader, Vec<RecordLocation>, Vec<u8>)> {
     let header = SegmentHeader::decode(file).ok()?;
     let mut whole = file.to_vec();
     header.apply_tail_pages(&mut whole);
@@ -362,7 +362,7 @@ fn replay(files: &Files) -> Vec<State> {
 
 /// Returns the index into [`replay`]'s result that recovery must reach, based on the durable
 /// positions stored in intact records.
-fn stated_durable(original: &Files, files: &Files) -> usize {
+fn durable_position(original: &Files, files: &Files) -> usize {
     let mut durable = Position::default();
     let mut positions = Vec::new();
     for (name, bytes) in segments(original) {

@@ -9,7 +9,7 @@ use super::mutate::{self, Script};
 
 /// Flags in the first input byte: decode a segment header, and fix up the CRC.
 const HEADER: u8 = 1;
-const MENDED: u8 = 2;
+const FIX_CRC: u8 = 2;
 
 pub struct WalRecords;
 
@@ -38,11 +38,11 @@ impl Target for WalRecords {
         for record in &records {
             let mut bytes = Vec::new();
             record.encode(2, Position::new(4, 4096), &mut bytes);
-            seeds.extend([0, MENDED].map(|how| [&[how], &bytes[..]].concat()));
+            seeds.extend([0, FIX_CRC].map(|how| [&[how], &bytes[..]].concat()));
         }
         for key in [0, 7] {
             let header = SegmentHeader::new(4, 2, 1 << 24, key).encode();
-            seeds.extend([HEADER, HEADER | MENDED].map(|how| [&[how], &header[..64]].concat()));
+            seeds.extend([HEADER, HEADER | FIX_CRC].map(|how| [&[how], &header[..64]].concat()));
         }
         seeds
     }
@@ -52,7 +52,7 @@ impl Target for WalRecords {
         if random.percent(60)
             && let Some(how) = input.first_mut()
         {
-            *how |= MENDED;
+            *how |= FIX_CRC;
         }
     }
 
@@ -61,7 +61,7 @@ impl Target for WalRecords {
         let how = script.byte();
         let mut bytes = script.0.to_vec();
         if how & HEADER != 0 {
-            if how & MENDED != 0 && bytes.len() >= 40 {
+            if how & FIX_CRC != 0 && bytes.len() >= 40 {
                 let crc = crc32fast::hash(&bytes[12..40]);
                 bytes[8..12].copy_from_slice(&crc.to_le_bytes());
             }
@@ -71,8 +71,8 @@ impl Target for WalRecords {
             }
             return Verdict::of(read);
         }
-        if how & MENDED != 0 {
-            mend_record(&mut bytes);
+        if how & FIX_CRC != 0 {
+            fix_crc(&mut bytes);
         }
         let epoch = if bytes.len() >= RECORD_HEADER_BYTES { Record::epoch_of(&bytes) } else { 0 };
         let Some((record, durable)) = Record::decode(&bytes, epoch) else { return Verdict::Refused("record".into()) };
@@ -93,7 +93,7 @@ impl Target for WalRecords {
 }
 
 /// Recomputes the CRC of the record at the start of `bytes`, if the record is complete.
-pub fn mend_record(bytes: &mut [u8]) {
+pub fn fix_crc(bytes: &mut [u8]) {
     let Some(length) = bytes.get(4..8) else { return };
     let length = u32::from_le_bytes(length.try_into().unwrap()) as usize;
     if let Some(covered) = bytes.get(4..RECORD_HEADER_BYTES.saturating_add(length)) {

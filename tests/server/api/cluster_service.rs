@@ -9,14 +9,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::Code;
 
 use crate::helpers::embedded_cluster::*;
-use crate::helpers::grpc::{refusal, refused};
+use crate::helpers::grpc::{error_of, grpc_error};
 use crate::helpers::test_server::TestServer;
 
 async fn list(member: &TestServer, linearizable: bool) -> pb::MemberListResponse {
     member.cluster().member_list(pb::MemberListRequest { linearizable }).await.unwrap().into_inner()
 }
 
-async fn only(member: &TestServer) -> pb::Member {
+async fn sole_member(member: &TestServer) -> pb::Member {
     list(member, true).await.members.remove(0)
 }
 
@@ -24,11 +24,11 @@ async fn only(member: &TestServer) -> pb::Member {
 async fn member_list_has_name_and_urls() {
     let member = TestServer::start().await;
     for linearizable in [false, true] {
-        let answer = list(&member, linearizable).await;
-        let header = answer.header.unwrap();
+        let response = list(&member, linearizable).await;
+        let header = response.header.unwrap();
         assert_eq!(header.revision, 0, "the membership has no revision");
         assert!(header.member_id != 0 && header.cluster_id != 0);
-        let [one] = &answer.members[..] else { panic!("{answer:?}") };
+        let [one] = &response.members[..] else { panic!("{response:?}") };
         assert_eq!((one.id, one.name.as_str(), one.is_learner), (header.member_id, "default", false));
         assert_eq!(one.client_ur_ls, std::slice::from_ref(&member.endpoint));
         assert_eq!(one.peer_ur_ls.len(), 1, "{one:?}");
@@ -40,28 +40,28 @@ async fn member_add_rejects_invalid_or_duplicate_urls() {
     let member = TestServer::start().await;
     let add = async |urls: &[&str]| {
         let peer_ur_ls = urls.iter().map(ToString::to_string).collect();
-        refusal(member.cluster().member_add(pb::MemberAddRequest { peer_ur_ls, is_learner: false }).await)
+        error_of(member.cluster().member_add(pb::MemberAddRequest { peer_ur_ls, is_learner: false }).await)
     };
-    let bad = refused(Code::InvalidArgument, "etcdserver: given member URLs are invalid");
+    let bad = grpc_error(Code::InvalidArgument, "etcdserver: given member URLs are invalid");
     for urls in [&[][..], &["garbage"], &["http://127.0.0.1"], &["http://127.0.0.1:1/path"]] {
         assert_eq!(add(urls).await, bad, "{urls:?}");
     }
-    let used = only(&member).await.peer_ur_ls.remove(0);
-    let exists = refused(Code::FailedPrecondition, "etcdserver: Peer URLs already exists");
+    let used = sole_member(&member).await.peer_ur_ls.remove(0);
+    let exists = grpc_error(Code::FailedPrecondition, "etcdserver: Peer URLs already exists");
     assert_eq!(add(&[&used]).await, exists);
 }
 
 #[tokio::test]
 async fn remove_and_promote_reject_sole_voter_and_unknown_ids() {
     let member = TestServer::start().await;
-    let id = only(&member).await.id;
-    let unknown = refused(Code::NotFound, "etcdserver: member not found");
-    let remove = async |id| refusal(member.cluster().member_remove(pb::MemberRemoveRequest { id }).await);
+    let id = sole_member(&member).await.id;
+    let unknown = grpc_error(Code::NotFound, "etcdserver: member not found");
+    let remove = async |id| error_of(member.cluster().member_remove(pb::MemberRemoveRequest { id }).await);
     let text = "etcdserver: re-configuration failed due to not enough started members";
-    assert_eq!(remove(id).await, refused(Code::Unknown, text));
+    assert_eq!(remove(id).await, grpc_error(Code::Unknown, text));
     assert_eq!(remove(1).await, unknown);
-    let promote = async |id| refusal(member.cluster().member_promote(pb::MemberPromoteRequest { id }).await);
-    let voter = refused(Code::FailedPrecondition, "etcdserver: can only promote a learner member");
+    let promote = async |id| error_of(member.cluster().member_promote(pb::MemberPromoteRequest { id }).await);
+    let voter = grpc_error(Code::FailedPrecondition, "etcdserver: can only promote a learner member");
     assert_eq!(promote(id).await, voter);
     assert_eq!(promote(1).await, unknown);
 }
@@ -69,16 +69,16 @@ async fn remove_and_promote_reject_sole_voter_and_unknown_ids() {
 #[tokio::test]
 async fn member_update_validates_id_and_urls() {
     let member = TestServer::start().await;
-    let one = only(&member).await;
+    let one = sole_member(&member).await;
     let update =
         async |id, peer_ur_ls| member.cluster().member_update(pb::MemberUpdateRequest { id, peer_ur_ls }).await;
-    let unknown = refused(Code::NotFound, "etcdserver: member not found");
-    assert_eq!(refusal(update(1, vec!["http://127.0.0.1:1".into()]).await), unknown);
+    let unknown = grpc_error(Code::NotFound, "etcdserver: member not found");
+    assert_eq!(error_of(update(1, vec!["http://127.0.0.1:1".into()]).await), unknown);
     let same = update(one.id, one.peer_ur_ls.clone()).await.unwrap().into_inner();
     assert_eq!(same.members, std::slice::from_ref(&one));
     if !member.is_etcd() {
-        let bad = refused(Code::InvalidArgument, "etcdserver: given member URLs are invalid");
-        assert_eq!(refusal(update(one.id, vec!["garbage".into()]).await), bad);
+        let bad = grpc_error(Code::InvalidArgument, "etcdserver: given member URLs are invalid");
+        assert_eq!(error_of(update(one.id, vec!["garbage".into()]).await), bad);
     }
 }
 
@@ -119,9 +119,9 @@ async fn peer_port_serves_version_over_http1() {
     let mut socket = tokio::net::TcpStream::connect(address).await.unwrap();
     let request = format!("GET /version HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
     socket.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    socket.read_to_string(&mut answer).await.unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("\"etcdserver\":\"3.7.3\""), "{answer}");
+    let mut response = String::new();
+    socket.read_to_string(&mut response).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 200") && response.contains("\"etcdserver\":\"3.7.3\""), "{response}");
     shutdown(servers).await;
 }
 
@@ -135,20 +135,20 @@ async fn http11_requires_host_header_on_every_port() {
     let ask = async |url: &str, request: &str| {
         let mut socket = tokio::net::TcpStream::connect(url.strip_prefix("http://").unwrap()).await.unwrap();
         socket.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        socket.read_to_string(&mut answer).await.unwrap();
-        answer
+        let mut response = String::new();
+        socket.read_to_string(&mut response).await.unwrap();
+        response
     };
     for url in [servers[0].client_endpoint(), peers, metrics.to_string()] {
-        let answer = ask(&url, "GET /health HTTP/1.1\r\n\r\n").await;
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+        let response = ask(&url, "GET /health HTTP/1.1\r\n\r\n").await;
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
         let reason = "400 Bad Request: missing required Host header";
         assert_eq!((head.lines().next(), body), (Some(&*format!("HTTP/1.1 {reason}")), reason), "{url}");
         for header in ["content-type: text/plain; charset=utf-8", "connection: close"] {
             assert!(head.lines().any(|line| line == header), "{url}: {head}");
         }
-        let answer = ask(&url, "GET /health HTTP/1.0\r\n\r\n").await;
-        assert!(!answer.contains(" 400 "), "older ones know no such header: {answer}");
+        let response = ask(&url, "GET /health HTTP/1.0\r\n\r\n").await;
+        assert!(!response.contains(" 400 "), "older ones know no such header: {response}");
     }
     shutdown(servers).await;
 }

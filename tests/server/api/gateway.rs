@@ -7,27 +7,27 @@
 use std::fmt::Write;
 
 use serde_json::{Value, json};
-use test_support::wait::{PATIENCE, until};
+use test_support::wait::{WAIT_TIMEOUT, until};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
-use crate::helpers::grpc::{put_op, text, then};
+use crate::helpers::grpc::{put_op, text, unconditional_txn};
 use crate::helpers::test_server::TestServer;
 
 /// Fields whose values differ between servers.
-const OWN: [&str; 6] = ["cluster_id", "member_id", "raft_term", "memberID", "leader", "token"];
+const SERVER_SPECIFIC_FIELDS: [&str; 6] = ["cluster_id", "member_id", "raft_term", "memberID", "leader", "token"];
 
 /// One HTTP/1.1 connection.
 pub struct Http(BufReader<TcpStream>);
 
 /// The status and headers of a response.
 #[derive(Debug, Default)]
-pub struct Head {
+pub struct ResponseHead {
     pub status: u16,
     headers: Vec<(String, String)>,
 }
 
-impl Head {
+impl ResponseHead {
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
@@ -56,14 +56,14 @@ impl Http {
 
     async fn line(&mut self) -> String {
         let mut line = String::new();
-        let read = tokio::time::timeout(PATIENCE, self.0.read_line(&mut line)).await.expect("an answer in time");
+        let read = tokio::time::timeout(WAIT_TIMEOUT, self.0.read_line(&mut line)).await.expect("an answer in time");
         read.unwrap();
         line.trim_end().to_owned()
     }
 
-    pub async fn head(&mut self) -> Head {
+    pub async fn head(&mut self) -> ResponseHead {
         let status = self.line().await.split(' ').nth(1).expect("a status").parse().unwrap();
-        let mut head = Head { status, headers: Vec::new() };
+        let mut head = ResponseHead { status, headers: Vec::new() };
         loop {
             let line = self.line().await;
             let Some((name, value)) = line.split_once(": ") else { return head };
@@ -79,7 +79,7 @@ impl Http {
         text(&chunk[..len])
     }
 
-    pub async fn body(&mut self, head: &Head) -> String {
+    pub async fn body(&mut self, head: &ResponseHead) -> String {
         if let Some(len) = head.header("content-length") {
             let mut body = vec![0; len.parse().unwrap()];
             self.0.read_exact(&mut body).await.unwrap();
@@ -96,7 +96,12 @@ impl Http {
     }
 }
 
-pub async fn ask(member: &TestServer, line: &str, headers: &[(&str, &str)], body: &str) -> (Head, String) {
+pub async fn http_request(
+    member: &TestServer,
+    line: &str,
+    headers: &[(&str, &str)],
+    body: &str,
+) -> (ResponseHead, String) {
     let mut http = Http::connect(member).await;
     http.send(line, headers, body).await;
     let head = http.head().await;
@@ -106,16 +111,20 @@ pub async fn ask(member: &TestServer, line: &str, headers: &[(&str, &str)], body
 
 /// Blanks out server-specific values. Also strips spaces, because etcd's JSON spacing varies
 /// between builds.
-fn settled(answer: &str) -> String {
+fn normalize(response: &str) -> String {
     let mut in_string = false;
     let bare = |letter: &char| {
         in_string ^= *letter == '"';
         in_string || *letter != ' '
     };
-    let answer: String = answer.chars().filter(bare).collect();
-    let (mut settled, mut rest) = (String::new(), answer.as_str());
-    let next =
-        |rest: &str| OWN.iter().filter_map(|name| Some(rest.find(&format!("\"{name}\":\""))? + name.len() + 4)).min();
+    let response: String = response.chars().filter(bare).collect();
+    let (mut settled, mut rest) = (String::new(), response.as_str());
+    let next = |rest: &str| {
+        SERVER_SPECIFIC_FIELDS
+            .iter()
+            .filter_map(|name| Some(rest.find(&format!("\"{name}\":\""))? + name.len() + 4))
+            .min()
+    };
     while let Some(value) = next(rest) {
         settled += &rest[..value];
         rest = &rest[value + rest[value..].find('"').unwrap()..];
@@ -132,21 +141,21 @@ async fn replay(member: &TestServer, fixture: &str) -> String {
         let mut line: Value = serde_json::from_str(line).unwrap();
         let (request, body) = (line["ask"].as_str().unwrap(), line["body"].as_str().unwrap());
         let shown = [("authorization", &*token)];
-        let (head, answer) = ask(member, request, &shown[..usize::from(!token.is_empty())], body).await;
-        if let Some((_, given)) = answer.split_once(r#""token":"#) {
+        let (head, response) = http_request(member, request, &shown[..usize::from(!token.is_empty())], body).await;
+        if let Some((_, given)) = response.split_once(r#""token":"#) {
             token = given.split('"').nth(1).unwrap().to_owned();
         }
-        let answer = settled(&answer);
-        let is_same = line["status"] == head.status && (line["loose"] == true || line["answer"] == *answer);
+        let response = normalize(&response);
+        let is_same = line["status"] == head.status && (line["loose"] == true || line["answer"] == *response);
         if !is_same {
             writeln!(
                 told,
-                "{request} {body}\n  etcd:   {} {}\n  kelson: {} {answer}",
+                "{request} {body}\n  etcd:   {} {}\n  kelson: {} {response}",
                 line["status"], line["answer"], head.status
             )
             .unwrap();
         }
-        (line["status"], line["answer"]) = (json!(head.status), json!(answer));
+        (line["status"], line["answer"]) = (json!(head.status), json!(response));
         writeln!(recorded, "{line}").unwrap();
     }
     if std::env::var_os("KELSON_RECORD").is_some() {
@@ -167,7 +176,7 @@ async fn responses_match_etcd_recording() {
 #[tokio::test]
 async fn apisix_responses_match_etcd_recording() {
     let member = TestServer::start().await;
-    let (_, version) = ask(&member, "GET /version", &[], "").await;
+    let (_, version) = http_request(&member, "GET /version", &[], "").await;
     assert_eq!(serde_json::from_str::<Value>(&version).unwrap()["etcdcluster"], "3.7.0");
     let token = replay(&member, "apisix").await;
     let watch = async |range: &str| {
@@ -220,7 +229,7 @@ async fn http_watch_is_bidirectional_with_one_chunk_per_message() {
     assert_eq!(result(&http.chunk().await)["created"], true);
     // Disconnect without finishing the request body.
     drop(http);
-    until("nobody to watch", async || {
+    until("no watchers", async || {
         let mut page = String::new();
         let mut http = Http::connect(&member).await;
         http.send("GET /metrics", &[("connection", "close")], "").await;
@@ -261,7 +270,7 @@ async fn websocket_watch_sends_one_document_per_message() {
     }
     http.0.write_all(&[0x88, 0x80, 0, 0, 0, 0]).await.unwrap();
     let mut end = Vec::new();
-    tokio::time::timeout(PATIENCE, http.0.read_to_end(&mut end)).await.unwrap().unwrap();
+    tokio::time::timeout(WAIT_TIMEOUT, http.0.read_to_end(&mut end)).await.unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -276,14 +285,14 @@ async fn websocket_close_ends_call_even_after_invalid_messages() {
     ];
     http.send("GET /v3/watch", &headers, "").await;
     assert_eq!(http.head().await.status, 101);
-    for said in [r#"{"create_request":{"key":"YQ=="}}"#, "x", "y", "z"] {
-        let frame = [&[0x81, 0x80 | said.len() as u8, 0, 0, 0, 0][..], said.as_bytes()].concat();
+    for output in [r#"{"create_request":{"key":"YQ=="}}"#, "x", "y", "z"] {
+        let frame = [&[0x81, 0x80 | output.len() as u8, 0, 0, 0, 0][..], output.as_bytes()].concat();
         http.0.write_all(&frame).await.unwrap();
     }
     assert_eq!(message(&mut http).await["created"], true);
     http.0.write_all(&[0x88, 0x80, 0, 0, 0, 0]).await.unwrap();
     let mut end = Vec::new();
-    tokio::time::timeout(PATIENCE, http.0.read_to_end(&mut end)).await.expect("the member closes, too").unwrap();
+    tokio::time::timeout(WAIT_TIMEOUT, http.0.read_to_end(&mut end)).await.expect("the member closes, too").unwrap();
 }
 
 /// Otherwise each connection could hold 4 MiB of memory indefinitely.
@@ -313,7 +322,7 @@ async fn incomplete_websocket_messages_get_disconnected() {
         }));
     }
     let (is_sent_away, ..) =
-        tokio::time::timeout(PATIENCE, futures_util::future::select_all(attackers)).await.expect("one ends");
+        tokio::time::timeout(WAIT_TIMEOUT, futures_util::future::select_all(attackers)).await.expect("one ends");
     assert!(is_sent_away);
     member.put("k", "v").await;
 }
@@ -327,10 +336,10 @@ async fn rejected_stream_gets_http_status_of_its_error() {
         ("user/grant", r#"{"user":"root","role":"root"}"#),
         ("enable", "{}"),
     ] {
-        let (head, body) = ask(&member, &format!("POST /v3/auth/{path}"), &[], request).await;
+        let (head, body) = http_request(&member, &format!("POST /v3/auth/{path}"), &[], request).await;
         assert_eq!(head.status, 200, "{path}: {body}");
     }
-    let (_, body) = ask(&member, "POST /v3/auth/authenticate", &[], r#"{"name":"u","password":"u"}"#).await;
+    let (_, body) = http_request(&member, "POST /v3/auth/authenticate", &[], r#"{"name":"u","password":"u"}"#).await;
     let login: Value = serde_json::from_str(&body).unwrap();
     // Recorded from etcd 3.7.3.
     let invalid = "{\"error\":{\"code\":16,\"message\":\"etcdserver: invalid auth token\"}}\n";
@@ -339,7 +348,8 @@ async fn rejected_stream_gets_http_status_of_its_error() {
         ("lease/keepalive", "nonsense", r#"{"ID":1}"#, 401, invalid),
         ("maintenance/snapshot", login["token"].as_str().unwrap(), "{}", 403, denied),
     ] {
-        let (head, body) = ask(&member, &format!("POST /v3/{path}"), &[("authorization", token)], request).await;
+        let (head, body) =
+            http_request(&member, &format!("POST /v3/{path}"), &[("authorization", token)], request).await;
         assert_eq!((head.status, &*body), (status, refusal), "{path}");
     }
 }
@@ -348,7 +358,7 @@ async fn rejected_stream_gets_http_status_of_its_error() {
 async fn reserved_grpc_metadata_from_clients_is_ignored() {
     let member = TestServer::start().await;
     for header in [("grpc-metadata-grpc-encoding", "gzip"), ("grpc-metadata-grpc-timeout", "1n")] {
-        let (head, body) = ask(&member, "POST /v3/kv/put", &[header], r#"{"key":"YQ=="}"#).await;
+        let (head, body) = http_request(&member, "POST /v3/kv/put", &[header], r#"{"key":"YQ=="}"#).await;
         assert_eq!(head.status, 200, "{header:?}: {body}");
     }
 }
@@ -361,12 +371,12 @@ async fn paths_are_normalised_as_in_go() {
         ("POST /v3//kv/range", "/v3/kv/range"),
         ("GET //health", "/health"),
     ] {
-        let (head, _) = ask(&member, asked, &[], r#"{"key":"YQ=="}"#).await;
+        let (head, _) = http_request(&member, asked, &[], r#"{"key":"YQ=="}"#).await;
         assert_eq!((head.status, head.header("location")), (307, Some(location)), "{asked}");
         assert_eq!(head.header("access-control-allow-origin"), Some("*"), "{asked}");
     }
     for asked in ["POST /v3/kv/%72ange", "GET /%68ealth"] {
-        let (head, body) = ask(&member, asked, &[], r#"{"key":"YQ=="}"#).await;
+        let (head, body) = http_request(&member, asked, &[], r#"{"key":"YQ=="}"#).await;
         assert_eq!(head.status, 200, "{asked}: {body}");
     }
 }
@@ -374,7 +384,7 @@ async fn paths_are_normalised_as_in_go() {
 /// Reads an unmasked server frame and returns its first byte and payload.
 async fn frame(http: &mut Http) -> (u8, Vec<u8>) {
     let mut head = [0; 2];
-    tokio::time::timeout(PATIENCE, http.0.read_exact(&mut head)).await.unwrap().unwrap();
+    tokio::time::timeout(WAIT_TIMEOUT, http.0.read_exact(&mut head)).await.unwrap().unwrap();
     let len = match head[1] {
         126 => u64::from(http.0.read_u16().await.unwrap()),
         127 => http.0.read_u64().await.unwrap(),
@@ -398,7 +408,7 @@ async fn large_range_over_websocket_is_one_fragmented_message() {
     let member = TestServer::start().await;
     for n in 0..40 {
         let ops = (0..100).map(|m| put_op(&format!("{n:02}/{m:02}"), "value")).collect();
-        member.kv().txn(then(ops)).await.unwrap();
+        member.kv().txn(unconditional_txn(ops)).await.unwrap();
     }
     let mut http = Http::connect(&member).await;
     let headers = [
@@ -432,13 +442,13 @@ async fn large_range_is_one_json_document() {
     let member = TestServer::start().await;
     for n in 0..40 {
         let ops = (0..100).map(|m| put_op(&format!("{n:02}/{m:02}"), "value")).collect();
-        member.kv().txn(then(ops)).await.unwrap();
+        member.kv().txn(unconditional_txn(ops)).await.unwrap();
     }
-    let (head, body) = ask(&member, "POST /v3/kv/range", &[], r#"{"key":"AA==","range_end":"AA=="}"#).await;
+    let (head, body) = http_request(&member, "POST /v3/kv/range", &[], r#"{"key":"AA==","range_end":"AA=="}"#).await;
     let list: Value = serde_json::from_str(&body).unwrap();
     assert_eq!((head.status, list["kvs"].as_array().unwrap().len(), &list["count"]), (200, 4000, &json!("4000")));
     let txn = r#"{"success":[{"request_range":{"key":"AA==","range_end":"AA=="}},{"request_range":{"key":"eA=="}}]}"#;
-    let (_, body) = ask(&member, "POST /v3/kv/txn", &[], txn).await;
+    let (_, body) = http_request(&member, "POST /v3/kv/txn", &[], txn).await;
     let txn: Value = serde_json::from_str(&body).unwrap();
     assert_eq!(txn["responses"][0]["response_range"]["kvs"], list["kvs"]);
 }
@@ -449,7 +459,7 @@ async fn a_list_of_large_values_may_exceed_the_limit_of_one_field() {
     for key in 0..20 {
         member.put(&key.to_string(), &"v".repeat(1 << 20)).await;
     }
-    let (head, body) = ask(&member, "POST /v3/kv/range", &[], r#"{"key":"AA==","range_end":"AA=="}"#).await;
+    let (head, body) = http_request(&member, "POST /v3/kv/range", &[], r#"{"key":"AA==","range_end":"AA=="}"#).await;
     assert_eq!(head.status, 200, "{body}");
     assert_eq!(serde_json::from_str::<Value>(&body).unwrap()["kvs"].as_array().unwrap().len(), 20);
 }
@@ -457,7 +467,7 @@ async fn a_list_of_large_values_may_exceed_the_limit_of_one_field() {
 #[tokio::test]
 async fn gateway_honours_enable_flag_host_whitelist_and_cors() {
     let off = TestServer::start_with(kelson::Config { enable_grpc_gateway: false, ..kelson::Config::for_test() }).await;
-    let (head, body) = ask(&off, "POST /v3/kv/range", &[], r#"{"key":"YQ=="}"#).await;
+    let (head, body) = http_request(&off, "POST /v3/kv/range", &[], r#"{"key":"YQ=="}"#).await;
     assert_eq!((head.status, &*body), (404, "404 page not found\n"));
 
     let lists = kelson::Config {
@@ -467,12 +477,12 @@ async fn gateway_honours_enable_flag_host_whitelist_and_cors() {
     };
     let member = TestServer::start_with(lists).await;
     for (origin, allowed) in [("http://a", Some("http://a")), ("http://b", None)] {
-        let (head, _) = ask(&member, "POST /v3/kv/range", &[("origin", origin)], r#"{"key":"YQ=="}"#).await;
+        let (head, _) = http_request(&member, "POST /v3/kv/range", &[("origin", origin)], r#"{"key":"YQ=="}"#).await;
         assert_eq!(
             (head.status, head.header("access-control-allow-origin")),
             (if allowed.is_some() { 200 } else { 403 }, allowed)
         );
-        let (head, _) = ask(&member, "OPTIONS /v3/kv/range", &[("origin", origin)], "").await;
+        let (head, _) = http_request(&member, "OPTIONS /v3/kv/range", &[("origin", origin)], "").await;
         assert_eq!((head.status, head.header("access-control-allow-origin")), (200, allowed));
     }
     let mut http = Http::connect(&member).await;

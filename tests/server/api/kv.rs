@@ -7,8 +7,8 @@ use pb::response_op::Response;
 use tonic::Code;
 
 use crate::helpers::grpc::{
-    bytes, delete, delete_op, get_op, keys, op, put, put_op, range, refusal, refused, text, then, txn_op,
-    unchanged_since,
+    bytes, delete, delete_op, error_of, get_op, grpc_error, keys, op, put, put_op, range, text, txn_op,
+    unchanged_since, unconditional_txn,
 };
 use crate::helpers::test_server::TestServer;
 
@@ -25,11 +25,14 @@ async fn revision_starts_at_1_and_increments_per_write() {
     assert_eq!(member.put("a", "1").await, 3, "the same value is a change too");
     let nothing = member.kv().delete_range(delete("b", "")).await.unwrap().into_inner();
     assert_eq!((nothing.header.unwrap().revision, nothing.deleted), (3, 0), "nothing deleted is no change");
-    assert_eq!(member.kv().txn(then(vec![get_op("a")])).await.unwrap().into_inner().header.unwrap().revision, 3);
+    assert_eq!(
+        member.kv().txn(unconditional_txn(vec![get_op("a")])).await.unwrap().into_inner().header.unwrap().revision,
+        3
+    );
     assert_eq!(
         member
             .kv()
-            .txn(then(vec![put_op("b", ""), put_op("c", "")]))
+            .txn(unconditional_txn(vec![put_op("b", ""), put_op("c", "")]))
             .await
             .unwrap()
             .into_inner()
@@ -131,26 +134,26 @@ async fn old_revisions_are_readable_until_compacted() {
     member.kv().delete_range(delete("k", "")).await.unwrap();
     let at = async |revision| member.kv().range(pb::RangeRequest { revision, ..range("k", "") }).await;
     for (revision, value) in [(2, Some("1")), (3, Some("2")), (4, Some("3")), (5, None), (0, None), (-1, None)] {
-        let answer = at(revision).await.unwrap().into_inner();
-        assert_eq!(answer.kvs.first().map(|kv| text(kv.value())).as_deref(), value, "at {revision}");
-        assert_eq!(answer.header.unwrap().revision, 5, "always the newest");
+        let response = at(revision).await.unwrap().into_inner();
+        assert_eq!(response.kvs.first().map(|kv| text(kv.value())).as_deref(), value, "at {revision}");
+        assert_eq!(response.header.unwrap().revision, 5, "always the newest");
     }
-    assert_eq!(refusal(at(6).await), refused(Code::OutOfRange, FUTURE));
+    assert_eq!(error_of(at(6).await), grpc_error(Code::OutOfRange, FUTURE));
 
     let compact = async |revision, physical| {
-        let answer = member.kv().compact(pb::CompactionRequest { revision, physical }).await?;
-        Ok(answer.into_inner().header.expect("a header").revision)
+        let response = member.kv().compact(pb::CompactionRequest { revision, physical }).await?;
+        Ok(response.into_inner().header.expect("a header").revision)
     };
-    assert_eq!(refusal(compact(6, false).await), refused(Code::OutOfRange, FUTURE));
+    assert_eq!(error_of(compact(6, false).await), grpc_error(Code::OutOfRange, FUTURE));
     assert_eq!(compact(3, true).await.unwrap(), 5);
-    assert_eq!(refusal(compact(3, false).await), refused(Code::OutOfRange, COMPACTED));
-    assert_eq!(refusal(at(2).await), refused(Code::OutOfRange, COMPACTED));
+    assert_eq!(error_of(compact(3, false).await), grpc_error(Code::OutOfRange, COMPACTED));
+    assert_eq!(error_of(at(2).await), grpc_error(Code::OutOfRange, COMPACTED));
     assert_eq!(at(3).await.unwrap().into_inner().kvs.len(), 1, "the compacted revision itself can be read");
     assert_eq!(compact(5, true).await.unwrap(), 5);
     assert_eq!(at(5).await.unwrap().into_inner().kvs.len(), 0);
     if !member.is_etcd() {
         for revision in [0, -1] {
-            assert_eq!(refusal(compact(revision, false).await), refused(Code::OutOfRange, COMPACTED));
+            assert_eq!(error_of(compact(revision, false).await), grpc_error(Code::OutOfRange, COMPACTED));
         }
     }
 }
@@ -163,8 +166,8 @@ async fn put_honours_ignore_value_and_ignore_lease() {
     member.kv().put(leased.clone()).await.unwrap();
 
     let keep_lease = pb::PutRequest { ignore_lease: true, prev_kv: true, ..put("k", "2") };
-    let answer = member.kv().put(keep_lease).await.unwrap().into_inner();
-    assert_eq!(answer.prev_kv.map(|kv| text(kv.value())), Some("1".into()));
+    let response = member.kv().put(keep_lease).await.unwrap().into_inner();
+    assert_eq!(response.prev_kv.map(|kv| text(kv.value())), Some("1".into()));
     let kv = async || member.range(range("k", "")).await.kvs.remove(0);
     assert_eq!((text(kv().await.value()), kv().await.lease()), ("2".into(), 7));
 
@@ -184,7 +187,7 @@ async fn put_honours_ignore_value_and_ignore_lease() {
         (pb::PutRequest { lease: 8, ..put("k", "") }, Code::NotFound, "etcdserver: requested lease not found"),
     ];
     for (request, code, text) in refusals {
-        assert_eq!(refusal(member.kv().put(request).await), refused(code, text));
+        assert_eq!(error_of(member.kv().put(request).await), grpc_error(code, text));
     }
 }
 
@@ -195,14 +198,14 @@ async fn delete_range_returns_count_and_prev_kvs() {
         member.put(key, key).await;
     }
     let both = pb::DeleteRangeRequest { prev_kv: true, ..delete("a", "c") };
-    let answer = member.kv().delete_range(both).await.unwrap().into_inner();
-    assert_eq!((answer.deleted, answer.header.unwrap().revision), (2, 5));
-    assert_eq!(answer.prev_kvs.iter().map(|kv| text(kv.key())).collect::<Vec<_>>(), ["a", "b"]);
+    let response = member.kv().delete_range(both).await.unwrap().into_inner();
+    assert_eq!((response.deleted, response.header.unwrap().revision), (2, 5));
+    assert_eq!(response.prev_kvs.iter().map(|kv| text(kv.key())).collect::<Vec<_>>(), ["a", "b"]);
     assert_eq!(member.keys("\0", "\0").await, ["c"]);
     let none = member.kv().delete_range(delete("c", "a")).await.unwrap().into_inner();
     assert_eq!((none.deleted, none.header.unwrap().revision), (0, 5));
     let empty = member.kv().delete_range(delete("", "\0")).await;
-    assert_eq!(refusal(empty), refused(Code::InvalidArgument, "etcdserver: key is not provided"));
+    assert_eq!(error_of(empty), grpc_error(Code::InvalidArgument, "etcdserver: key is not provided"));
 }
 
 #[tokio::test]
@@ -214,8 +217,8 @@ async fn kubernetes_create_update_and_delete_txns() {
         failure,
     };
     let run = async |txn| {
-        let answer = member.kv().txn(txn).await.unwrap().into_inner();
-        (answer.succeeded, answer.header.unwrap().revision, answer.responses)
+        let response = member.kv().txn(txn).await.unwrap().into_inner();
+        (response.succeeded, response.header.unwrap().revision, response.responses)
     };
     let create = when(0, put_op("k", "1"), vec![]);
     let (succeeded, revision, responses) = run(create.clone()).await;
@@ -246,10 +249,11 @@ async fn txn_ops_see_earlier_writes_and_share_a_revision() {
         success: vec![put_op("b", "2")],
         failure: vec![put_op("b", "no")],
     };
-    let txn = then(vec![put_op("a", "1"), get_op("a"), txn_op(nested), delete_op("old", ""), get_op("old")]);
-    let answer = member.kv().txn(txn).await.unwrap().into_inner();
-    assert!(answer.succeeded);
-    let [_, got, inner, deleted, gone] = &answer.responses[..] else { panic!("{answer:?}") };
+    let txn =
+        unconditional_txn(vec![put_op("a", "1"), get_op("a"), txn_op(nested), delete_op("old", ""), get_op("old")]);
+    let response = member.kv().txn(txn).await.unwrap().into_inner();
+    assert!(response.succeeded);
+    let [_, got, inner, deleted, gone] = &response.responses[..] else { panic!("{response:?}") };
     let Some(Response::ResponseRange(got)) = &got.response else { panic!("{got:?}") };
     assert_eq!(text(got.kvs[0].value()), "1");
     let Some(Response::ResponseTxn(inner)) = &inner.response else { panic!("{inner:?}") };
@@ -265,9 +269,9 @@ async fn txn_ops_see_earlier_writes_and_share_a_revision() {
 #[tokio::test]
 async fn txn_nests_up_to_max_txn_ops_levels() {
     let member = TestServer::start().await;
-    let deep = (1..128).fold(then(vec![put_op("k", "v")]), |txn, _| then(vec![txn_op(txn)]));
-    let answer = member.kv().txn(deep).await.unwrap().into_inner();
-    let levels = std::iter::successors(Some(&answer), |answer| match &answer.responses[0].response {
+    let deep = (1..128).fold(unconditional_txn(vec![put_op("k", "v")]), |txn, _| unconditional_txn(vec![txn_op(txn)]));
+    let response = member.kv().txn(deep).await.unwrap().into_inner();
+    let levels = std::iter::successors(Some(&response), |response| match &response.responses[0].response {
         Some(Response::ResponseTxn(within)) => Some(within),
         _ => None,
     });
@@ -278,11 +282,14 @@ async fn txn_nests_up_to_max_txn_ops_levels() {
 async fn failing_txn_has_no_partial_effect() {
     let member = TestServer::start().await;
     let lost_lease = op(pb::request_op::Request::RequestPut(pb::PutRequest { lease: 99, ..put("b", "") }));
-    let txn = then(vec![put_op("a", ""), lost_lease]);
-    assert_eq!(refusal(member.kv().txn(txn).await), refused(Code::NotFound, "etcdserver: requested lease not found"));
+    let txn = unconditional_txn(vec![put_op("a", ""), lost_lease]);
+    assert_eq!(
+        error_of(member.kv().txn(txn).await),
+        grpc_error(Code::NotFound, "etcdserver: requested lease not found")
+    );
     let future = op(pb::request_op::Request::RequestRange(pb::RangeRequest { revision: 99, ..range("a", "") }));
-    let txn = then(vec![put_op("a", ""), future]);
-    assert_eq!(refusal(member.kv().txn(txn).await), refused(Code::OutOfRange, FUTURE));
+    let txn = unconditional_txn(vec![put_op("a", ""), future]);
+    assert_eq!(error_of(member.kv().txn(txn).await), grpc_error(Code::OutOfRange, FUTURE));
     assert_eq!((member.get("a").await, member.revision().await), (None, 1));
 }
 
@@ -290,26 +297,32 @@ async fn failing_txn_has_no_partial_effect() {
 async fn invalid_txns_are_rejected_with_etcd_errors() {
     let member = TestServer::start().await;
     let many = vec![get_op("k"); 129];
-    let deep = (0..129).fold(then(vec![get_op("k")]), |txn, _| then(vec![txn_op(txn)]));
+    let deep = (0..129).fold(unconditional_txn(vec![get_op("k")]), |txn, _| unconditional_txn(vec![txn_op(txn)]));
     let refusals = [
-        (then(many.clone()), "etcdserver: too many operations in txn request"),
+        (unconditional_txn(many.clone()), "etcdserver: too many operations in txn request"),
         (deep, "etcdserver: too many operations in txn request"),
-        (then(vec![txn_op(then(vec![get_op("k"); 128]))]), "etcdserver: too many operations in txn request"),
-        (then(vec![put_op("k", ""), put_op("k", "")]), "etcdserver: duplicate key given in txn request"),
-        (then(vec![put_op("kk", ""), delete_op("k", "l")]), "etcdserver: duplicate key given in txn request"),
         (
-            then(vec![put_op("k", ""), txn_op(then(vec![put_op("k", "")]))]),
+            unconditional_txn(vec![txn_op(unconditional_txn(vec![get_op("k"); 128]))]),
+            "etcdserver: too many operations in txn request",
+        ),
+        (unconditional_txn(vec![put_op("k", ""), put_op("k", "")]), "etcdserver: duplicate key given in txn request"),
+        (
+            unconditional_txn(vec![put_op("kk", ""), delete_op("k", "l")]),
             "etcdserver: duplicate key given in txn request",
         ),
-        (then(vec![pb::RequestOp { request: None }]), "etcdserver: key not found"),
-        (then(vec![get_op("")]), "etcdserver: key is not provided"),
+        (
+            unconditional_txn(vec![put_op("k", ""), txn_op(unconditional_txn(vec![put_op("k", "")]))]),
+            "etcdserver: duplicate key given in txn request",
+        ),
+        (unconditional_txn(vec![pb::RequestOp { request: None }]), "etcdserver: key not found"),
+        (unconditional_txn(vec![get_op("")]), "etcdserver: key is not provided"),
         (
             pb::TxnRequest { compare: vec![pb::Compare::default()], ..Default::default() },
             "etcdserver: key is not provided",
         ),
     ];
     for (txn, text) in refusals {
-        assert_eq!(refusal(member.kv().txn(txn).await), refused(Code::InvalidArgument, text));
+        assert_eq!(error_of(member.kv().txn(txn).await), grpc_error(Code::InvalidArgument, text));
     }
     assert_eq!(member.revision().await, 1);
 }
@@ -321,14 +334,17 @@ async fn txn_can_delete_and_recreate_a_key() {
         member.put(key, "old").await;
     }
     // etcd's duplicate-key check ignores unbounded delete ranges.
-    let txn = then(vec![delete_op("a", "\0"), put_op("b", "new"), get_op("b")]);
-    let answer = member.kv().txn(txn).await.unwrap().into_inner();
-    let Some(Response::ResponseDeleteRange(deleted)) = &answer.responses[0].response else { panic!("{answer:?}") };
+    let txn = unconditional_txn(vec![delete_op("a", "\0"), put_op("b", "new"), get_op("b")]);
+    let response = member.kv().txn(txn).await.unwrap().into_inner();
+    let Some(Response::ResponseDeleteRange(deleted)) = &response.responses[0].response else { panic!("{response:?}") };
     assert_eq!(deleted.deleted, 3);
     let kv = member.range(range("\0", "\0")).await.kvs.remove(0);
     assert_eq!((text(kv.key()), kv.create_revision(), kv.mod_revision(), kv.version()), ("b".into(), 5, 5, 1));
     // A put followed by a delete is allowed in separate nested transactions.
-    let txn = then(vec![txn_op(then(vec![put_op("x", "")])), txn_op(then(vec![delete_op("x", "")]))]);
+    let txn = unconditional_txn(vec![
+        txn_op(unconditional_txn(vec![put_op("x", "")])),
+        txn_op(unconditional_txn(vec![delete_op("x", "")])),
+    ]);
     member.kv().txn(txn).await.unwrap();
     assert_eq!(member.keys("\0", "\0").await, ["b"]);
 }
@@ -374,11 +390,11 @@ async fn range_stream_chunks_add_up_to_range_response() {
         ),
     ];
     for (request, code, text) in refusals {
-        let answer = match member.kv().range_stream(request).await {
+        let response = match member.kv().range_stream(request).await {
             Ok(stream) => stream.into_inner().message().await.map(drop),
             Err(status) => Err(status),
         };
-        assert_eq!(refusal(answer), refused(code, text));
+        assert_eq!(error_of(response), grpc_error(code, text));
     }
 }
 
@@ -386,16 +402,16 @@ async fn range_stream_chunks_add_up_to_range_response() {
 async fn oversized_requests_are_rejected_with_etcd_and_grpc_go_errors() {
     let member = TestServer::start().await;
     let large = "v".repeat(1_572_864);
-    let refusal_of = async |value: &str| refusal(member.kv().put(put("k", value)).await);
-    assert_eq!(refusal_of(&large).await, refused(Code::InvalidArgument, "etcdserver: request is too large"));
+    let refusal_of = async |value: &str| error_of(member.kv().put(put("k", value)).await);
+    assert_eq!(refusal_of(&large).await, grpc_error(Code::InvalidArgument, "etcdserver: request is too large"));
     let fits = &large[..1_572_864 - 64];
     assert_eq!(member.put("k", fits).await, 2);
     assert_eq!(member.get("k").await.as_deref(), Some(fits));
     // The key field takes 3 bytes, and the value's tag and length take 4.
     let larger = "v".repeat(2_097_152 - 7 + 1);
     let text = "grpc: received message larger than max (2097153 vs. 2097152)";
-    assert_eq!(refusal_of(&larger).await, refused(Code::ResourceExhausted, text));
-    assert_eq!(refusal_of(&larger[1..]).await, refused(Code::InvalidArgument, "etcdserver: request is too large"));
+    assert_eq!(refusal_of(&larger).await, grpc_error(Code::ResourceExhausted, text));
+    assert_eq!(refusal_of(&larger[1..]).await, grpc_error(Code::InvalidArgument, "etcdserver: request is too large"));
 }
 
 #[tokio::test]
@@ -403,13 +419,13 @@ async fn exceeded_quota_rejects_writes_until_compacted_and_disarmed() {
     let config = Config { quota_backend_bytes: Some(200_000), ..Config::for_test() };
     let member = TestServer::start_with(config).await;
     let text = "etcdserver: mvcc: database space exceeded";
-    let refused = refused(Code::ResourceExhausted, text);
+    let refused = grpc_error(Code::ResourceExhausted, text);
     let value = "v".repeat(10_000);
     let mut puts = 0;
     let refusal_of_put = loop {
         match member.kv().put(put("k", &value)).await {
             Ok(_) => puts += 1,
-            Err(status) => break refusal::<()>(Err(status)),
+            Err(status) => break error_of::<()>(Err(status)),
         }
         assert!(puts < 100, "the quota holds");
     };
@@ -417,15 +433,15 @@ async fn exceeded_quota_rejects_writes_until_compacted_and_disarmed() {
     let status = member.maintenance().status(pb::StatusRequest {}).await.unwrap().into_inner();
     assert_eq!(status.db_size_quota, 200_000);
     assert_eq!(status.errors.len(), 1, "{:?}", status.errors);
-    assert_eq!(refusal(member.kv().txn(then(vec![put_op("small", "")])).await), refused);
+    assert_eq!(error_of(member.kv().txn(unconditional_txn(vec![put_op("small", "")])).await), refused);
     let grant = pb::LeaseGrantRequest { ttl: 60, id: 0 };
-    assert_eq!(refusal(member.lease().lease_grant(grant).await), refused);
+    assert_eq!(error_of(member.lease().lease_grant(grant).await), refused);
     // Reads and deletes still work, and compaction frees space without defragmentation.
     assert_eq!(member.get("k").await, Some(value.clone()));
-    let deleted = member.kv().txn(then(vec![delete_op("k", "")])).await.unwrap().into_inner();
+    let deleted = member.kv().txn(unconditional_txn(vec![delete_op("k", "")])).await.unwrap().into_inner();
     let revision = deleted.header.unwrap().revision;
     member.kv().compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
-    assert_eq!(refusal(member.kv().put(put("k", "v")).await), refused, "the alarm is still raised");
+    assert_eq!(error_of(member.kv().put(put("k", "v")).await), refused, "the alarm is still raised");
     let disarm = pb::AlarmRequest {
         action: pb::alarm_request::AlarmAction::Deactivate.into(),
         member_id: 0,

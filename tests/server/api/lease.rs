@@ -4,7 +4,7 @@ use kelson::proto::etcdserverpb as pb;
 use test_support::wait::until;
 use tonic::Code;
 
-use crate::helpers::grpc::{Duplex, put, refusal, refused, text};
+use crate::helpers::grpc::{Duplex, error_of, grpc_error, put, text};
 use crate::helpers::test_server::TestServer;
 
 async fn grant(member: &TestServer, id: i64, ttl: i64) -> pb::LeaseGrantResponse {
@@ -20,8 +20,8 @@ async fn put_leased(member: &TestServer, key: &str, lease: i64) {
 }
 
 async fn leases(member: &TestServer) -> Vec<i64> {
-    let answer = member.lease().lease_leases(pb::LeaseLeasesRequest {}).await.unwrap().into_inner();
-    answer.leases.iter().map(|lease| lease.id).collect()
+    let response = member.lease().lease_leases(pb::LeaseLeasesRequest {}).await.unwrap().into_inner();
+    response.leases.iter().map(|lease| lease.id).collect()
 }
 
 /// A keep-alive stream.
@@ -35,9 +35,9 @@ impl KeepAlive {
 
     async fn renew(&mut self, id: i64) -> (i64, i64) {
         self.0.send(pb::LeaseKeepAliveRequest { id }).await;
-        let answer = self.0.next().await.expect("an answer").unwrap();
-        assert!(answer.header.is_some());
-        (answer.id, answer.ttl)
+        let response = self.0.next().await.expect("an answer").unwrap();
+        assert!(response.header.is_some());
+        (response.id, response.ttl)
     }
 }
 
@@ -52,9 +52,9 @@ async fn grant_assigns_id_and_enforces_ttl_bounds() {
     }
     assert_eq!(grant(&member, -5, 60).await.id, -5);
     let again = member.lease().lease_grant(pb::LeaseGrantRequest { ttl: 60, id: -5 }).await;
-    assert_eq!(refusal(again), refused(Code::FailedPrecondition, "etcdserver: lease already exists"));
+    assert_eq!(error_of(again), grpc_error(Code::FailedPrecondition, "etcdserver: lease already exists"));
     let long = member.lease().lease_grant(pb::LeaseGrantRequest { ttl: 9_000_000_001, id: 0 }).await;
-    assert_eq!(refusal(long), refused(Code::OutOfRange, "etcdserver: too large lease TTL"));
+    assert_eq!(error_of(long), grpc_error(Code::OutOfRange, "etcdserver: too large lease TTL"));
 }
 
 #[tokio::test]
@@ -86,11 +86,11 @@ async fn revoke_deletes_attached_keys_in_one_revision() {
     put_leased(&member, "moved", 8).await;
     member.put("freed", "").await;
     let before = member.revision().await;
-    let answer = member.lease().lease_revoke(pb::LeaseRevokeRequest { id: 7 }).await.unwrap().into_inner();
-    assert_eq!(answer.header.unwrap().revision, before + 1);
+    let response = member.lease().lease_revoke(pb::LeaseRevokeRequest { id: 7 }).await.unwrap().into_inner();
+    assert_eq!(response.header.unwrap().revision, before + 1);
     assert_eq!(member.keys("\0", "\0").await, ["freed", "moved"]);
     let again = member.lease().lease_revoke(pb::LeaseRevokeRequest { id: 7 }).await;
-    assert_eq!(refusal(again), refused(Code::NotFound, "etcdserver: requested lease not found"));
+    assert_eq!(error_of(again), grpc_error(Code::NotFound, "etcdserver: requested lease not found"));
     assert_eq!(leases(&member).await, [8]);
 }
 

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use kelson::proto::{etcdserverpb as pb, v3electionpb, v3lockpb};
 use test_support::member::Member;
-use test_support::wait::{PATIENCE, until};
+use test_support::wait::{WAIT_TIMEOUT, until};
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -13,7 +13,7 @@ use v3electionpb::election_client::ElectionClient;
 use v3lockpb::lock_client::LockClient;
 
 use crate::helpers::KELSON;
-use crate::helpers::grpc::{range, refusal, refused, text};
+use crate::helpers::grpc::{error_of, grpc_error, range, text};
 use crate::helpers::test_server::TestServer;
 
 fn locks(member: &TestServer) -> LockClient<Channel> {
@@ -29,8 +29,8 @@ async fn grant(member: &TestServer, id: i64) {
 }
 
 async fn lock(member: &TestServer, name: &'static str, lease: i64) -> Result<v3lockpb::LockResponse, Status> {
-    let answer = locks(member).lock(v3lockpb::LockRequest { name: name.into(), lease }).await;
-    answer.map(tonic::Response::into_inner)
+    let response = locks(member).lock(v3lockpb::LockRequest { name: name.into(), lease }).await;
+    response.map(tonic::Response::into_inner)
 }
 
 async fn campaign(
@@ -79,7 +79,7 @@ async fn lock_is_granted_in_fifo_order() {
     assert_eq!((second.key, second.header.unwrap().revision), ("l/b".into(), 5));
     assert!(!third.is_finished());
     member.lease().lease_revoke(pb::LeaseRevokeRequest { id: 0xb }).await.unwrap();
-    assert_eq!(third.await.unwrap().unwrap().key, "l/c", "who loses his lease loses the lock");
+    assert_eq!(third.await.unwrap().unwrap().key, "l/c", "the lock is lost with the lease");
 }
 
 #[tokio::test]
@@ -107,7 +107,7 @@ async fn waiter_with_expired_session_gets_no_lock() {
     let second = queue(&member, "l", 0xb).await;
     member.lease().lease_revoke(pb::LeaseRevokeRequest { id: 0xb }).await.unwrap();
     locks(&member).unlock(v3lockpb::UnlockRequest { key: "l/a".into() }).await.unwrap();
-    assert_eq!(refusal(second.await.unwrap()), refused(Code::Unknown, "mutex: session is expired"));
+    assert_eq!(error_of(second.await.unwrap()), grpc_error(Code::Unknown, "mutex: session is expired"));
 }
 
 #[tokio::test]
@@ -124,23 +124,23 @@ async fn lock_without_lease_grants_a_default_lease() {
 async fn lock_and_election_errors_have_code_unknown() {
     let member = TestServer::start().await;
     let lost = lock(&member, "l", 0xdead).await;
-    assert_eq!(refusal(lost), refused(Code::Unknown, "etcdserver: requested lease not found"));
+    assert_eq!(error_of(lost), grpc_error(Code::Unknown, "etcdserver: requested lease not found"));
     let empty = locks(&member).unlock(v3lockpb::UnlockRequest::default()).await;
-    assert_eq!(refusal(empty), refused(Code::Unknown, "etcdserver: key is not provided"));
+    assert_eq!(error_of(empty), grpc_error(Code::Unknown, "etcdserver: key is not provided"));
     let absent = locks(&member).unlock(v3lockpb::UnlockRequest { key: "l/1".into() }).await.unwrap();
     assert_eq!(absent.into_inner().header.unwrap().revision, 1);
-    let nobody = elections(&member).leader(v3electionpb::LeaderRequest { name: "e".into() }).await;
-    assert_eq!(refusal(nobody), refused(Code::Unknown, "election: no leader"));
+    let no_leader = elections(&member).leader(v3electionpb::LeaderRequest { name: "e".into() }).await;
+    assert_eq!(error_of(no_leader), grpc_error(Code::Unknown, "election: no leader"));
     let resigned = elections(&member).resign(v3electionpb::ResignRequest { leader: None }).await;
-    assert_eq!(refusal(resigned), refused(Code::Unknown, "\"leader\" field must be provided"));
+    assert_eq!(error_of(resigned), grpc_error(Code::Unknown, "\"leader\" field must be provided"));
     let proclaimed = elections(&member).proclaim(v3electionpb::ProclaimRequest::default()).await;
-    assert_eq!(refusal(proclaimed), refused(Code::Unknown, "\"leader\" field must be provided"));
+    assert_eq!(error_of(proclaimed), grpc_error(Code::Unknown, "\"leader\" field must be provided"));
     grant(&member, 7).await;
-    let stranger = v3electionpb::LeaderKey { name: "e".into(), key: "e/7".into(), rev: 3, lease: 7 };
-    let proclaimed = v3electionpb::ProclaimRequest { leader: Some(stranger.clone()), value: "v".into() };
+    let impostor = v3electionpb::LeaderKey { name: "e".into(), key: "e/7".into(), rev: 3, lease: 7 };
+    let proclaimed = v3electionpb::ProclaimRequest { leader: Some(impostor.clone()), value: "v".into() };
     let proclaimed = elections(&member).proclaim(proclaimed).await;
-    assert_eq!(refusal(proclaimed), refused(Code::Unknown, "election: not leader"));
-    let resigned = elections(&member).resign(v3electionpb::ResignRequest { leader: Some(stranger) }).await.unwrap();
+    assert_eq!(error_of(proclaimed), grpc_error(Code::Unknown, "election: not leader"));
+    let resigned = elections(&member).resign(v3electionpb::ResignRequest { leader: Some(impostor) }).await.unwrap();
     assert!(resigned.into_inner().header.is_some(), "who does not lead may resign");
 }
 
@@ -157,9 +157,9 @@ async fn observe_streams_leader_changes_and_proclamations() {
     let leader = one.leader.unwrap();
     assert_eq!(leader, v3electionpb::LeaderKey { name: "e".into(), key: "e/a".into(), rev: 2, lease: 0xa });
     assert_eq!(one.header.unwrap().revision, 2);
-    let mut heard = tokio::time::timeout(PATIENCE, &mut heard).await.unwrap().unwrap();
+    let mut heard = tokio::time::timeout(WAIT_TIMEOUT, &mut heard).await.unwrap().unwrap();
     let mut next = async || {
-        let next = tokio::time::timeout(PATIENCE, heard.message()).await.unwrap().unwrap().unwrap();
+        let next = tokio::time::timeout(WAIT_TIMEOUT, heard.message()).await.unwrap().unwrap().unwrap();
         let kv = next.kv.unwrap();
         (text(kv.key()), text(kv.value()), next.header.unwrap().revision)
     };
@@ -179,10 +179,10 @@ async fn observe_streams_leader_changes_and_proclamations() {
     let resigned = elections(&member).resign(v3electionpb::ResignRequest { leader: Some(leader) }).await.unwrap();
     assert_eq!(resigned.into_inner().header.unwrap().revision, 5);
     let two = waiting.await.unwrap().unwrap().into_inner();
-    assert_eq!((two.header.unwrap().revision, two.leader.unwrap().rev), (3, 3), "of when he came");
+    assert_eq!((two.header.unwrap().revision, two.leader.unwrap().rev), (3, 3), "the revision of the campaign");
     assert_eq!(next().await, ("e/b".into(), "two".into(), 5));
     let again = campaign(&member, "e", 0xb, "due").await.unwrap();
-    assert_eq!(again.leader.unwrap().rev, 3, "he leads already, and says something else");
+    assert_eq!(again.leader.unwrap().rev, 3, "a second campaign only changes the value");
     assert_eq!(next().await, ("e/b".into(), "due".into(), 6));
 }
 
@@ -204,5 +204,5 @@ async fn ctl_lock_exits_when_lease_cannot_be_renewed() {
     holder.stdout.as_mut().unwrap().read_exact(&mut held).unwrap();
     member.kill();
     let ended = tokio::task::spawn_blocking(move || holder.wait().unwrap());
-    assert_eq!(tokio::time::timeout(PATIENCE, ended).await.unwrap().unwrap().code(), Some(1));
+    assert_eq!(tokio::time::timeout(WAIT_TIMEOUT, ended).await.unwrap().unwrap().code(), Some(1));
 }

@@ -7,7 +7,7 @@ use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::helpers::grpc::{delete, put, refusal, refused};
+use crate::helpers::grpc::{delete, error_of, grpc_error, put};
 use crate::helpers::test_server::TestServer;
 
 async fn status(member: &TestServer) -> pb::StatusResponse {
@@ -44,20 +44,20 @@ async fn alarms_are_activated_listed_and_disarmed() {
     assert_eq!(alarm(AlarmAction::Activate, pb::AlarmType::Nospace).await, raised);
     assert_eq!(alarm(AlarmAction::Get, pb::AlarmType::None).await, raised);
     assert_eq!(status(&member).await.errors.len(), 1);
-    let full = refused(Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded");
-    assert_eq!(refusal(member.kv().put(put("k", "v")).await), full);
+    let full = grpc_error(Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded");
+    assert_eq!(error_of(member.kv().put(put("k", "v")).await), full);
     assert_eq!(alarm(AlarmAction::Deactivate, pb::AlarmType::Nospace).await, raised);
     member.put("k", "v").await;
 
     assert_eq!(alarm(AlarmAction::Activate, pb::AlarmType::Corrupt).await.len(), 1);
-    let corrupt = refused(Code::DataLoss, "etcdserver: corrupt cluster");
-    assert_eq!(refusal(member.kv().put(put("k", "v")).await), corrupt);
-    assert_eq!(refusal(member.kv().delete_range(delete("k", "")).await), corrupt);
+    let corrupt = grpc_error(Code::DataLoss, "etcdserver: corrupt cluster");
+    assert_eq!(error_of(member.kv().put(put("k", "v")).await), corrupt);
+    assert_eq!(error_of(member.kv().delete_range(delete("k", "")).await), corrupt);
     assert_eq!(member.get("k").await.as_deref(), Some("v"));
     if !member.is_etcd() {
         // etcd crashes here.
         let unknown = pb::AlarmRequest { action: 9, ..Default::default() };
-        assert_eq!(refusal(member.maintenance().alarm(unknown).await).0, Code::InvalidArgument);
+        assert_eq!(error_of(member.maintenance().alarm(unknown).await).0, Code::InvalidArgument);
     }
 }
 
@@ -74,11 +74,11 @@ async fn hash_kv_reflects_content_at_requested_revision() {
     let before = hash(2).await.unwrap().into_inner();
     assert_eq!(before.hash_revision, 2);
     assert_ne!(before.hash, newest.hash);
-    let future = refused(Code::OutOfRange, "etcdserver: mvcc: required revision is a future revision");
-    assert_eq!(refusal(hash(4).await), future);
+    let future = grpc_error(Code::OutOfRange, "etcdserver: mvcc: required revision is a future revision");
+    assert_eq!(error_of(hash(4).await), future);
     member.kv().compact(pb::CompactionRequest { revision: 3, physical: true }).await.unwrap();
-    let compacted = refused(Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted");
-    assert_eq!(refusal(hash(2).await), compacted);
+    let compacted = grpc_error(Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted");
+    assert_eq!(error_of(hash(2).await), compacted);
     member.put("a", "3").await;
     assert_eq!(hash(0).await.unwrap().into_inner().compact_revision, 3);
     member.maintenance().hash(pb::HashRequest {}).await.unwrap();
@@ -88,12 +88,12 @@ async fn hash_kv_reflects_content_at_requested_revision() {
 async fn defragment_and_move_leader_to_self_are_harmless() {
     let member = TestServer::start().await;
     member.put("k", "v").await;
-    let answer = member.maintenance().defragment(pb::DefragmentRequest {}).await.unwrap().into_inner();
-    assert_eq!(answer.header, None);
+    let response = member.maintenance().defragment(pb::DefragmentRequest {}).await.unwrap().into_inner();
+    assert_eq!(response.header, None);
     let to = async |target_id| member.maintenance().move_leader(pb::MoveLeaderRequest { target_id }).await;
     let id = status(&member).await.header.unwrap().member_id;
     assert_eq!(to(id).await.unwrap().into_inner().header, None);
-    assert_eq!(refusal(to(1).await), refused(Code::FailedPrecondition, "etcdserver: bad leader transferee"));
+    assert_eq!(error_of(to(1).await), grpc_error(Code::FailedPrecondition, "etcdserver: bad leader transferee"));
     assert_eq!(member.get("k").await.as_deref(), Some("v"));
 }
 
@@ -103,18 +103,18 @@ async fn downgrade_follows_etcd_version_rules() {
     let member = TestServer::start().await;
     let ask = async |action: DowngradeAction, version: &str| {
         let request = pb::DowngradeRequest { action: action.into(), version: version.into() };
-        member.maintenance().downgrade(request).await.map(|answer| answer.into_inner().version)
+        member.maintenance().downgrade(request).await.map(|response| response.into_inner().version)
     };
     for version in ["3.6", "3.6.0"] {
         assert_eq!(ask(DowngradeAction::Validate, version).await.unwrap(), "3.7");
     }
-    let format = refused(Code::InvalidArgument, "etcdserver: wrong downgrade target version format");
-    let target = refused(Code::InvalidArgument, "etcdserver: invalid downgrade target version");
+    let format = grpc_error(Code::InvalidArgument, "etcdserver: wrong downgrade target version format");
+    let target = grpc_error(Code::InvalidArgument, "etcdserver: invalid downgrade target version");
     let both = [DowngradeAction::Validate, DowngradeAction::Enable];
     for action in both {
-        assert_eq!(refusal(ask(action, "x").await), format);
-        assert_eq!(refusal(ask(action, "3.5").await), target);
-        assert_eq!(refusal(ask(action, "3.7").await), target);
+        assert_eq!(error_of(ask(action, "x").await), format);
+        assert_eq!(error_of(ask(action, "3.5").await), target);
+        assert_eq!(error_of(ask(action, "3.7").await), target);
     }
     assert_eq!(ask(DowngradeAction::Cancel, "").await.unwrap(), "3.7");
 
@@ -124,10 +124,10 @@ async fn downgrade_follows_etcd_version_rules() {
     // etcd takes a few seconds to change its storage version.
     until("the cluster to be one of the older release", async || status(&member).await.storage_version == "3.6.0")
         .await;
-    let running = refused(Code::FailedPrecondition, "etcdserver: cluster has a downgrade job in progress");
+    let running = grpc_error(Code::FailedPrecondition, "etcdserver: cluster has a downgrade job in progress");
     for action in both {
-        assert_eq!(refusal(ask(action, "3.6").await), target);
-        assert_eq!(refusal(ask(action, "3.5").await), running);
+        assert_eq!(error_of(ask(action, "3.6").await), target);
+        assert_eq!(error_of(ask(action, "3.5").await), running);
     }
     assert_eq!(ask(DowngradeAction::Cancel, "").await.unwrap(), "3.6");
     assert_eq!(status(&member).await.downgrade_info, Some(pb::DowngradeInfo::default()));
@@ -162,5 +162,5 @@ async fn health_check_knows_only_the_empty_service_name() {
     let check = HealthCheckRequest { service: String::new() };
     assert_eq!(health.check(check).await.unwrap().into_inner().status, 1);
     let unknown = health.check(HealthCheckRequest { service: "x".into() }).await;
-    assert_eq!(refusal(unknown), refused(Code::NotFound, "unknown service"));
+    assert_eq!(error_of(unknown), grpc_error(Code::NotFound, "unknown service"));
 }

@@ -15,7 +15,7 @@ use kelson::proto::etcdserverpb as pb;
 use prost::Message;
 use test_support::member::Member;
 use test_support::port::free_port;
-use test_support::wait::{PATIENCE, until};
+use test_support::wait::{WAIT_TIMEOUT, until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::Code;
@@ -29,14 +29,14 @@ const RANGE: &str = "/etcdserverpb.KV/Range";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 /// A raw gRPC response. `end` holds the trailers, or the headers of a trailers-only response.
-struct Answer {
+struct RawResponse {
     status: StatusCode,
     head: HeaderMap,
     bytes: Vec<u8>,
     end: HeaderMap,
 }
 
-impl Answer {
+impl RawResponse {
     fn code(&self) -> &str {
         self.end["grpc-status"].to_str().unwrap()
     }
@@ -56,14 +56,14 @@ fn framed(flag: u8, message: &[u8]) -> Bytes {
 }
 
 /// Sends a raw request and reads the response. Ends the request stream only if `is_whole` is set.
-async fn ask(
+async fn raw_call(
     member: &TestServer,
     method: Method,
     path: &str,
     headers: &[(&str, &str)],
     body: Bytes,
     is_whole: bool,
-) -> Answer {
+) -> RawResponse {
     let address = member.endpoint.strip_prefix("http://").unwrap();
     let stream = TcpStream::connect(address).await.unwrap();
     let (mut client, connection) = h2::client::handshake(stream).await.unwrap();
@@ -81,15 +81,15 @@ async fn ask(
             bytes.extend_from_slice(&data.unwrap());
         }
         let end = body.trailers().await.unwrap().unwrap_or_else(|| head.headers.clone());
-        Answer { status: head.status, head: head.headers, bytes, end }
+        RawResponse { status: head.status, head: head.headers, bytes, end }
     };
-    let answer = tokio::time::timeout(PATIENCE, answered).await.expect("an answer");
+    let answer = tokio::time::timeout(WAIT_TIMEOUT, answered).await.expect("an answer");
     driver.abort();
     answer
 }
 
-async fn range(member: &TestServer, headers: &[(&str, &str)], body: Bytes) -> Answer {
-    ask(member, Method::POST, RANGE, headers, body, true).await
+async fn range(member: &TestServer, headers: &[(&str, &str)], body: Bytes) -> RawResponse {
+    raw_call(member, Method::POST, RANGE, headers, body, true).await
 }
 
 fn range_of(key: &str) -> Vec<u8> {
@@ -105,7 +105,7 @@ fn gzipped(bytes: &[u8]) -> Vec<u8> {
 /// Sends a gzip-compressed put.
 pub async fn put_compressed(member: &TestServer, request: &pb::PutRequest) {
     let body = framed(1, &gzipped(&request.encode_to_vec()));
-    let answer = ask(member, Method::POST, "/etcdserverpb.KV/Put", &[("grpc-encoding", "gzip")], body, true).await;
+    let answer = raw_call(member, Method::POST, "/etcdserverpb.KV/Put", &[("grpc-encoding", "gzip")], body, true).await;
     assert_eq!(answer.code(), "0");
 }
 
@@ -133,7 +133,7 @@ async fn gzip_request_gets_gzip_response() {
 #[tokio::test]
 async fn grpc_timeout_header_is_enforced() {
     let member = TestServer::start().await;
-    let deadline = |answer: Answer| (answer.code().to_owned(), answer.text());
+    let deadline = |answer: RawResponse| (answer.code().to_owned(), answer.text());
     let exceeded = ("4".to_owned(), "context deadline exceeded".to_owned());
     let whole = framed(0, &range_of("k"));
     for tiny in ["0n", "1n"] {
@@ -147,11 +147,11 @@ async fn grpc_timeout_header_is_enforced() {
         return;
     }
     let (half, soon) = (whole.slice(..6), [("grpc-timeout", "50m")]);
-    assert_eq!(deadline(ask(&member, Method::POST, RANGE, &soon, half, false).await), exceeded);
+    assert_eq!(deadline(raw_call(&member, Method::POST, RANGE, &soon, half, false).await), exceeded);
     let create = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
     let create = pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) };
     let watch = framed(0, &create.encode_to_vec());
-    let watched = ask(&member, Method::POST, "/etcdserverpb.Watch/Watch", &soon, watch, false).await;
+    let watched = raw_call(&member, Method::POST, "/etcdserverpb.Watch/Watch", &soon, watch, false).await;
     assert_eq!(deadline(watched), exceeded);
 }
 
@@ -159,9 +159,9 @@ async fn grpc_timeout_header_is_enforced() {
 async fn invalid_method_or_path_is_rejected_as_in_etcd() {
     let member = TestServer::start().await;
     let body = framed(0, &range_of("k"));
-    let answer = ask(&member, Method::GET, RANGE, &[], body.clone(), true).await;
+    let answer = raw_call(&member, Method::GET, RANGE, &[], body.clone(), true).await;
     assert_eq!((answer.status, answer.code()), (StatusCode::METHOD_NOT_ALLOWED, "13"));
-    let answer = ask(&member, Method::POST, "/etcdserverpb.KV/Range?a=1", &[], body, true).await;
+    let answer = raw_call(&member, Method::POST, "/etcdserverpb.KV/Range?a=1", &[], body, true).await;
     assert_eq!((answer.code(), &*answer.text()), ("12", "unknown method Range?a=1 for service etcdserverpb.KV"));
 }
 
@@ -225,13 +225,13 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the client's connection preface and SETTINGS frame.
-fn greeting(settings: &[u8]) -> Vec<u8> {
+fn client_preface(settings: &[u8]) -> Vec<u8> {
     [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(SETTINGS, 0, 0, settings)].concat()
 }
 
 /// Returns the HEADERS frame of a gRPC call: POST, http, path, authority and content type, in HPACK
 /// without Huffman coding.
-fn head(stream: u32, path: &str, authority: &[u8]) -> Vec<u8> {
+fn headers_frame(stream: u32, path: &str, authority: &[u8]) -> Vec<u8> {
     let text = |text: &[u8]| [&[text.len() as u8], text].concat();
     let headers = [
         &[0x83, 0x86, 0x44][..],
@@ -247,7 +247,7 @@ fn head(stream: u32, path: &str, authority: &[u8]) -> Vec<u8> {
 
 /// Returns the frames of a complete, valid Range call.
 fn get(stream: u32, authority: &[u8]) -> Vec<u8> {
-    [head(stream, RANGE, authority), frame(DATA, END_STREAM, stream, &framed(0, &range_of("k")))].concat()
+    [headers_frame(stream, RANGE, authority), frame(DATA, END_STREAM, stream, &framed(0, &range_of("k")))].concat()
 }
 
 /// Reads frames until `is_last(type, stream)` is true, and returns that frame's type.
@@ -264,7 +264,7 @@ async fn frames_until(socket: &mut (impl AsyncReadExt + Unpin), mut is_last: imp
             }
         }
     };
-    tokio::time::timeout(PATIENCE, reading).await.expect("a frame in time")
+    tokio::time::timeout(WAIT_TIMEOUT, reading).await.expect("a frame in time")
 }
 
 async fn socket(member: &TestServer) -> TcpStream {
@@ -277,7 +277,7 @@ async fn malformed_authority_is_accepted() {
     let member = TestServer::start().await;
     let mut socket = socket(&member).await;
     let call = get(1, b"#initially=[http://127.0.0.1:2379]");
-    socket.write_all(&[greeting(&[]), call].concat()).await.unwrap();
+    socket.write_all(&[client_preface(&[]), call].concat()).await.unwrap();
     assert_eq!(frames_until(&mut socket, |_, stream| stream == 1).await, HEADERS, "and no reset");
 }
 
@@ -290,9 +290,10 @@ async fn mass_cancellation_keeps_connection_open() {
     let member = TestServer::start().await;
     let mut socket = socket(&member).await;
     let given_up = (0..CALLS).map(|call| 2 * call + 1);
-    let given_up = given_up.flat_map(|stream| [head(stream, RANGE, b"h"), frame(RESET, 0, stream, &CANCEL)].concat());
+    let given_up =
+        given_up.flat_map(|stream| [headers_frame(stream, RANGE, b"h"), frame(RESET, 0, stream, &CANCEL)].concat());
     let last = 2 * CALLS + 1;
-    let sent: Vec<u8> = greeting(&[]).into_iter().chain(given_up).chain(get(last, b"h")).collect();
+    let sent: Vec<u8> = client_preface(&[]).into_iter().chain(given_up).chain(get(last, b"h")).collect();
     socket.write_all(&sent).await.unwrap();
     assert_eq!(frames_until(&mut socket, |_, stream| stream == last).await, HEADERS);
 }
@@ -305,11 +306,13 @@ async fn late_data_for_rejected_calls_keeps_connection_open() {
     let streams = || (0..CALLS).map(|call| 2 * call + 1);
     let member = TestServer::start().await;
     let mut socket = socket(&member).await;
-    let (mut answers, mut requests) = socket.split();
-    let begun: Vec<u8> =
-        greeting(&[]).into_iter().chain(streams().flat_map(|stream| head(stream, "/nope/Nope", b"h"))).collect();
+    let (mut responses, mut requests) = socket.split();
+    let begun: Vec<u8> = client_preface(&[])
+        .into_iter()
+        .chain(streams().flat_map(|stream| headers_frame(stream, "/nope/Nope", b"h")))
+        .collect();
     let mut refused = 0;
-    let are_all_refused = frames_until(&mut answers, |kind, _| {
+    let are_all_refused = frames_until(&mut responses, |kind, _| {
         refused += u32::from(kind == RESET);
         refused == CALLS
     });
@@ -318,7 +321,7 @@ async fn late_data_for_rejected_calls_keeps_connection_open() {
     let last = 2 * CALLS + 1;
     let late = streams().flat_map(|stream| frame(DATA, END_STREAM, stream, b"late"));
     let late: Vec<u8> = late.chain(get(last, b"h")).collect();
-    let answer = frames_until(&mut answers, |_, stream| stream == last);
+    let answer = frames_until(&mut responses, |_, stream| stream == last);
     let (written, kind) = tokio::join!(requests.write_all(&late), answer);
     written.unwrap();
     assert_eq!(kind, HEADERS);
@@ -330,18 +333,18 @@ async fn late_data_for_rejected_calls_keeps_connection_open() {
 async fn queued_keepalives_keep_connection_open() {
     const RENEWALS: usize = 30_000;
     // An initial window size of 0 blocks responses, so the server reads no requests.
-    const NO_ANSWERS: [u8; 6] = [0, 4, 0, 0, 0, 0];
+    const ZERO_WINDOW: [u8; 6] = [0, 4, 0, 0, 0, 0];
     let member = TestServer::start_with(Config::for_test()).await;
     let mut socket = socket(&member).await;
-    socket.write_all(&greeting(&NO_ANSWERS)).await.unwrap();
+    socket.write_all(&client_preface(&ZERO_WINDOW)).await.unwrap();
     // Until the window update, a client may send only 64 KiB.
     frames_until(&mut socket, |kind, _| kind == WINDOW_UPDATE).await;
     let renewal = pb::LeaseKeepAliveRequest { id: i64::MAX }.encode_to_vec();
     let renewals = frame(DATA, 0, 1, &framed(0, &renewal)).repeat(RENEWALS);
-    let begun = [frame(SETTINGS, ACK, 0, &[]), head(1, KEEP_ALIVE, b"h")].concat();
+    let begun = [frame(SETTINGS, ACK, 0, &[]), headers_frame(1, KEEP_ALIVE, b"h")].concat();
     let sent = [begun, renewals, get(3, b"h")].concat();
-    let (mut answers, mut requests) = socket.split();
-    let answer = frames_until(&mut answers, |_, stream| stream == 3);
+    let (mut responses, mut requests) = socket.split();
+    let answer = frames_until(&mut responses, |_, stream| stream == 3);
     let (written, kind) = tokio::join!(requests.write_all(&sent), answer);
     written.unwrap();
     assert_eq!(kind, HEADERS);
@@ -353,7 +356,7 @@ async fn connect(member: &TestServer) -> (h2::client::SendRequest<Bytes>, h2::cl
 }
 
 /// Sends a complete request without reading the response.
-fn begin(
+fn send_without_reading(
     member: &TestServer,
     client: &mut h2::client::SendRequest<Bytes>,
     path: &str,
@@ -380,7 +383,7 @@ fn send(
 
 /// Returns a configuration whose budget for incomplete requests and unread responses fits only
 /// sixteen large requests.
-fn narrow() -> Config {
+fn small_budget_config() -> Config {
     Config { unread_answer_bytes: 1 << 20, ..Config::for_test() }
 }
 
@@ -390,13 +393,13 @@ const TOO_MANY: usize = 20;
 /// Otherwise each request could hold 2 MiB of memory indefinitely.
 #[tokio::test]
 async fn incomplete_requests_do_not_block_other_writers() {
-    let member = TestServer::start_with(narrow()).await;
+    let member = TestServer::start_with(small_budget_config()).await;
     let (mut client, connection) = connect(&member).await;
     let driver = tokio::spawn(connection);
     let half = framed(0, &vec![0; 2 << 20]).slice(..1_900_000);
     let calls = (0..TOO_MANY).map(|_| send(&member, &mut client, "/etcdserverpb.KV/Put", half.clone(), false));
-    let (answers, _senders): (Vec<_>, Vec<_>) = calls.unzip();
-    let refused = tokio::time::timeout(PATIENCE, futures_util::future::select_all(answers));
+    let (responses, _senders): (Vec<_>, Vec<_>) = calls.unzip();
+    let refused = tokio::time::timeout(WAIT_TIMEOUT, futures_util::future::select_all(responses));
     let (answer, ..) = refused.await.expect("one is refused");
     assert_eq!(answer.unwrap().headers()["grpc-status"], "8");
     member.put("k", &"v".repeat(1 << 20)).await;
@@ -406,7 +409,7 @@ async fn incomplete_requests_do_not_block_other_writers() {
 /// Otherwise HTTP/2 could buffer 64 MB per connection for streams whose client reads no responses.
 #[tokio::test]
 async fn client_that_sends_without_reading_is_disconnected() {
-    let member = TestServer::start_with(narrow()).await;
+    let member = TestServer::start_with(small_budget_config()).await;
     // With a zero response window, the server does not consume the requests.
     let (mut client, connection) =
         h2::client::Builder::new().initial_window_size(0).handshake::<_, Bytes>(socket(&member).await).await.unwrap();
@@ -415,12 +418,12 @@ async fn client_that_sends_without_reading_is_disconnected() {
     let renewals = Bytes::from(renewal.repeat((2 << 20) / renewal.len()));
     let calls = (0..TOO_MANY).map(|_| send(&member, &mut client, KEEP_ALIVE, renewals.clone(), false));
     let _calls: Vec<_> = calls.collect();
-    assert!(tokio::time::timeout(PATIENCE, driver).await.is_ok(), "the connection lasts");
+    assert!(tokio::time::timeout(WAIT_TIMEOUT, driver).await.is_ok(), "the connection lasts");
     member.put("k", "v").await;
 }
 
 /// Sends a GET request on a new connection. Returns the connection if the request succeeds.
-async fn served(member: &TestServer, path: &str) -> Option<TcpStream> {
+async fn try_get(member: &TestServer, path: &str) -> Option<TcpStream> {
     get_on(socket(member).await, path).await
 }
 
@@ -443,22 +446,22 @@ async fn call_once(member: &TestServer, path: &str) -> Result<Option<Bytes>, h2:
 
 #[tokio::test]
 async fn connection_limit_rejects_new_clients_but_not_probes() {
-    const PLACES: usize = 4;
-    let member = TestServer::start_with(Config { max_connections: PLACES, ..Config::for_test() }).await;
+    const CONNECTIONS_MAX: usize = 4;
+    let member = TestServer::start_with(Config { max_connections: CONNECTIONS_MAX, ..Config::for_test() }).await;
     let mut others = Vec::new();
-    while let Some(socket) = served(&member, "/version").await {
+    while let Some(socket) = try_get(&member, "/version").await {
         others.push(socket);
-        assert!(others.len() < PLACES, "the member's own client has one");
+        assert!(others.len() < CONNECTIONS_MAX, "the member's own client has one");
     }
     member.put("k", "v").await;
     for path in ["/health", "/livez", "/readyz?verbose", "/metrics"] {
-        assert!(served(&member, path).await.is_some(), "{path}");
+        assert!(try_get(&member, path).await.is_some(), "{path}");
     }
     let health = call_once(&member, "/grpc.health.v1.Health/Check").await.unwrap();
     assert_eq!(health.unwrap()[5..], [8, 1], "SERVING");
     assert_eq!(call_once(&member, RANGE).await.unwrap_err().reason(), Some(h2::Reason::REFUSED_STREAM));
     drop(others);
-    until("a place is free", async || served(&member, "/version").await.is_some()).await;
+    until("a place is free", async || try_get(&member, "/version").await.is_some()).await;
 }
 
 /// If connections used up all file descriptors, the WAL could not open its next segment and the
@@ -466,7 +469,7 @@ async fn connection_limit_rejects_new_clients_but_not_probes() {
 #[tokio::test]
 async fn connection_limit_reserves_descriptors_for_wal() {
     const FILES: u64 = 256;
-    const TURNED_AWAY: &str = "too many connections";
+    const TOO_MANY_CONNECTIONS: &str = "too many connections";
     let directory = tempfile::tempdir().unwrap();
     let mut member = Member::new(KELSON, directory.path(), "m");
     member.files_max = Some(FILES);
@@ -483,7 +486,7 @@ async fn connection_limit_reserves_descriptors_for_wal() {
         drop(socket.write_all(b"GET").await);
         others.push(socket);
     }
-    until("some are turned away", async || member.log().contains(TURNED_AWAY)).await;
+    until("some are turned away", async || member.log().contains(TOO_MANY_CONNECTIONS)).await;
     until("a probe displaces an idle connection", async || {
         get_on(TcpStream::connect(address).await.unwrap(), "/health").await.is_some()
     })
@@ -493,8 +496,8 @@ async fn connection_limit_reserves_descriptors_for_wal() {
     for number in 0..24 {
         client.kv(0).put(put(&number.to_string(), &value)).await.unwrap();
     }
-    let said = member.log().matches(TURNED_AWAY).count();
-    assert!(said < 10, "{said} lines for as many who were turned away");
+    let output = member.log().matches(TOO_MANY_CONNECTIONS).count();
+    assert!(output < 10, "{output} lines for as many who were turned away");
 }
 
 #[tokio::test]
@@ -505,11 +508,11 @@ async fn excessive_pings_without_calls_get_goaway() {
     let driver = tokio::spawn(connection);
     for _ in 0..8 {
         pings.ping(h2::Ping::opaque()).await.unwrap();
-        let answer = begin(&member, &mut client, RANGE, framed(0, &range_of("k"))).await.unwrap();
+        let answer = send_without_reading(&member, &mut client, RANGE, framed(0, &range_of("k"))).await.unwrap();
         assert_eq!(answer.status(), StatusCode::OK);
     }
     while pings.ping(h2::Ping::opaque()).await.is_ok() {}
-    let error = tokio::time::timeout(PATIENCE, driver).await.unwrap().unwrap().unwrap_err();
+    let error = tokio::time::timeout(WAIT_TIMEOUT, driver).await.unwrap().unwrap().unwrap_err();
     assert_eq!(error.reason(), Some(h2::Reason::ENHANCE_YOUR_CALM));
     assert!(error.to_string().contains("too_many_pings"), "{error}");
 }
@@ -527,13 +530,13 @@ async fn max_concurrent_streams_is_advertised() {
 async fn rate_limit_rejects_calls_until_next_second() {
     let rate_limits = RateLimits { by_address: 1, by_user: 0 };
     let member = TestServer::start_with(Config { rate_limits, ..Config::for_test() }).await;
-    let refusal = async || member.kv().range(grpc::range("k", "")).await.err().map(|status| refused(&status));
+    let refusal = async || member.kv().range(grpc::range("k", "")).await.err().map(|status| code_and_message(&status));
     let expected = (Code::ResourceExhausted, "etcdserver: too many requests".to_owned());
     until("a second call in a second", async || refusal().await.as_ref() == Some(&expected)).await;
     until("another second", async || refusal().await.is_none()).await;
 }
 
-fn refused(status: &tonic::Status) -> (Code, String) {
+fn code_and_message(status: &tonic::Status) -> (Code, String) {
     (status.code(), status.message().to_owned())
 }
 
@@ -544,7 +547,7 @@ async fn unread_lists_delay_no_other_list_and_stay_complete() {
     let mut kv = member.kv();
     for txn in 0..KEYS / 128 {
         let puts = (0..128).map(|put| grpc::put_op(&format!("k{txn:03}{put:03}"), "value"));
-        kv.txn(grpc::then(puts.collect())).await.unwrap();
+        kv.txn(grpc::unconditional_txn(puts.collect())).await.unwrap();
     }
     let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
     let (mut sender, connection) = connect(&member).await;

@@ -10,10 +10,10 @@ use test_support::wait::until;
 use tonic::{Code, Request};
 
 use crate::helpers::embedded_cluster::*;
-use crate::helpers::grpc::{Duplex, put, range, refusal, refused};
+use crate::helpers::grpc::{Duplex, error_of, grpc_error, put, range};
 use crate::helpers::test_server::TestServer;
 
-fn asking<T>(message: T, has_leader: bool) -> Request<T> {
+fn with_require_leader<T>(message: T, has_leader: bool) -> Request<T> {
     let mut request = Request::new(message);
     if has_leader {
         request.metadata_mut().insert("hasleader", "true".parse().unwrap());
@@ -29,7 +29,8 @@ fn watch_everything() -> pb::WatchRequest {
 /// Opens a watch and waits until it is created.
 async fn watch(server: &Server, has_leader: bool) -> Duplex<pb::WatchRequest, pb::WatchResponse> {
     let mut client = WatchClient::new(channel(server).await);
-    let mut stream = Duplex::open(|requests| async move { client.watch(asking(requests, has_leader)).await });
+    let mut stream =
+        Duplex::open(|requests| async move { client.watch(with_require_leader(requests, has_leader)).await });
     stream.send(watch_everything()).await;
     assert!(stream.next().await.unwrap().unwrap().created);
     stream
@@ -43,7 +44,9 @@ async fn keep_alive(
 ) -> Duplex<pb::LeaseKeepAliveRequest, pb::LeaseKeepAliveResponse> {
     let mut client = LeaseClient::new(channel(server).await);
     let mut stream =
-        Duplex::open(|requests| async move { client.lease_keep_alive(asking(requests, has_leader)).await });
+        Duplex::open(
+            |requests| async move { client.lease_keep_alive(with_require_leader(requests, has_leader)).await },
+        );
     stream.send(pb::LeaseKeepAliveRequest { id }).await;
     assert_eq!(stream.next().await.unwrap().unwrap().ttl, 600);
     stream
@@ -54,24 +57,25 @@ async fn require_leader_rejects_calls_and_ends_streams_without_leader() {
     let mut servers = start(configs(2)).await;
     let (server, other) = (servers.remove(0), servers.remove(0));
     let grant = pb::LeaseGrantRequest { ttl: 600, id: 7 };
-    LeaseClient::new(channel(&server).await).lease_grant(asking(grant, true)).await.unwrap();
+    LeaseClient::new(channel(&server).await).lease_grant(with_require_leader(grant, true)).await.unwrap();
     let (mut watching, mut unworried) = (watch(&server, true).await, watch(&server, false).await);
     let (mut kept, hopeful) = (keep_alive(&server, 7, true).await, keep_alive(&server, 7, false).await);
 
     other.kill();
     until("no leader", async || server.node().status().leader.is_none()).await;
-    let no_leader = refused(Code::Unavailable, "etcdserver: no leader");
+    let no_leader = grpc_error(Code::Unavailable, "etcdserver: no leader");
     let mut kv = KvClient::new(channel(&server).await);
     let read = pb::RangeRequest { serializable: true, ..range("k", "") };
-    assert_eq!(refusal(kv.range(asking(read.clone(), true)).await), no_leader);
-    kv.range(asking(read, false)).await.unwrap();
+    assert_eq!(error_of(kv.range(with_require_leader(read.clone(), true)).await), no_leader);
+    kv.range(with_require_leader(read, false)).await.unwrap();
     let mut watches = WatchClient::new(channel(&server).await);
-    let refused_watch = watches.watch(asking(futures_util::stream::iter([watch_everything()]), true)).await;
-    assert_eq!(refusal(refused_watch.map(drop)), no_leader);
+    let refused_watch =
+        watches.watch(with_require_leader(futures_util::stream::iter([watch_everything()]), true)).await;
+    assert_eq!(error_of(refused_watch.map(drop)), no_leader);
 
     // Streams that were already open end later with the same error.
-    assert_eq!(refusal(watching.next().await.unwrap()), no_leader);
-    assert_eq!(refusal(kept.next().await.unwrap()), no_leader);
+    assert_eq!(error_of(watching.next().await.unwrap()), no_leader);
+    assert_eq!(error_of(kept.next().await.unwrap()), no_leader);
     // Streams without the metadata stay open.
     unworried.send(watch_everything()).await;
     assert!(unworried.next().await.unwrap().unwrap().created);
@@ -83,9 +87,10 @@ async fn require_leader_rejects_calls_and_ends_streams_without_leader() {
 async fn require_leader_has_no_effect_with_leader() {
     let member = TestServer::start().await;
     let mut kv = member.kv();
-    let revision = kv.put(asking(put("k", "v"), true)).await.unwrap().into_inner().header.unwrap().revision;
+    let revision =
+        kv.put(with_require_leader(put("k", "v"), true)).await.unwrap().into_inner().header.unwrap().revision;
     let mut client = member.watch();
-    let mut stream = Duplex::open(|requests| async move { client.watch(asking(requests, true)).await });
+    let mut stream = Duplex::open(|requests| async move { client.watch(with_require_leader(requests, true)).await });
     stream.send(watch_everything()).await;
     assert!(stream.next().await.unwrap().unwrap().created);
     assert_eq!(member.put("k", "w").await, revision + 1);

@@ -4,7 +4,7 @@ use kelson::proto::etcdserverpb as pb;
 use pb::watch_create_request::FilterType;
 use pb::watch_request::RequestUnion;
 
-use crate::helpers::grpc::{Duplex, bytes, delete, event, put, put_op, text, then};
+use crate::helpers::grpc::{Duplex, bytes, delete, event, put, put_op, text, unconditional_txn};
 use crate::helpers::test_server::TestServer;
 
 struct Stream(Duplex<pb::WatchRequest, pb::WatchResponse>);
@@ -15,7 +15,7 @@ impl Stream {
         Self(Duplex::open(|requests| async move { client.watch(requests).await }))
     }
 
-    async fn ask(&self, request: RequestUnion) {
+    async fn send(&self, request: RequestUnion) {
         self.0.send(pb::WatchRequest { request_union: Some(request) }).await;
     }
 
@@ -25,7 +25,7 @@ impl Stream {
 
     /// Creates a watcher, waits for the confirmation and returns its ID.
     async fn create(&mut self, request: pb::WatchCreateRequest) -> i64 {
-        self.ask(RequestUnion::CreateRequest(request)).await;
+        self.send(RequestUnion::CreateRequest(request)).await;
         let created = self.next().await;
         assert!(created.created && !created.canceled && created.events.is_empty(), "{created:?}");
         created.watch_id
@@ -35,9 +35,9 @@ impl Stream {
     async fn events(&mut self, count: usize) -> Vec<(String, i64)> {
         let mut events = Vec::new();
         while events.len() < count {
-            let answer = self.next().await;
-            assert!(!answer.canceled, "{answer:?}");
-            events.extend(answer.events.iter().map(event));
+            let response = self.next().await;
+            assert!(!response.canceled, "{response:?}");
+            events.extend(response.events.iter().map(event));
         }
         events
     }
@@ -58,7 +58,7 @@ async fn delivers_events_in_range_in_order() {
     stream.create(watch("k", "l")).await;
     member.put("k1", "a").await;
     member.put("other", "x").await;
-    member.kv().txn(then(vec![put_op("k2", "b"), put_op("k1", "c"), put_op("z", "")])).await.unwrap();
+    member.kv().txn(unconditional_txn(vec![put_op("k2", "b"), put_op("k1", "c"), put_op("z", "")])).await.unwrap();
     member.kv().delete_range(delete("k", "l")).await.unwrap();
     let expected =
         [line("PUT k1=a", 2), line("PUT k2=b", 4), line("PUT k1=c", 4), line("DELETE k1", 5), line("DELETE k2", 5)];
@@ -93,8 +93,8 @@ async fn prev_kv_is_set_for_updates_and_deletes() {
     member.kv().delete_range(delete("k", "")).await.unwrap();
     let mut previous = Vec::new();
     while previous.len() < 3 {
-        let answer = stream.next().await;
-        previous.extend(answer.events.iter().map(|event| event.prev_kv.as_ref().map(|kv| text(kv.value()))));
+        let response = stream.next().await;
+        previous.extend(response.events.iter().map(|event| event.prev_kv.as_ref().map(|kv| text(kv.value()))));
     }
     assert_eq!(previous, [None, Some("1".into()), Some("2".into())]);
 }
@@ -133,7 +133,7 @@ async fn watchers_on_one_stream_are_canceled_independently() {
     let first = stream.create(watch("a", "")).await;
     let second = stream.create(watch("a", "")).await;
     assert_ne!(first, second);
-    stream.ask(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: first })).await;
+    stream.send(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: first })).await;
     let canceled = stream.next().await;
     assert_eq!((canceled.watch_id, canceled.canceled), (first, true));
     member.put("a", "1").await;
@@ -149,13 +149,13 @@ async fn progress_response_follows_all_earlier_events() {
     for i in 0..20 {
         member.put(&format!("k{i}"), "").await;
     }
-    stream.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await;
+    stream.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await;
     let mut last_event = 0;
     let progress = loop {
-        let answer = stream.next().await;
-        match answer.events.last() {
+        let response = stream.next().await;
+        match response.events.last() {
             Some(told) => last_event = event(told).1,
-            None => break answer,
+            None => break response,
         }
     };
     assert_eq!(progress.watch_id, -1);

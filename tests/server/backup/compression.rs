@@ -76,7 +76,7 @@ async fn the_flags_decide_what_is_compressed() {
         until("a base backup", async || member.log().contains("backup written")).await;
         let (revision, _) = member.client().put("key", &"x".repeat(VALUE_BYTES as usize)).await;
         let sizes = || {
-            let timeline = catalogue(&backups).timelines.remove(0);
+            let timeline = read_catalog(&backups).timelines.remove(0);
             let segment = timeline.segments.iter().find(|segment| segment.revision == revision)?;
             let base = timeline.bases.iter().find(|base| base.revision == revision)?;
             Some([segment.bytes, base.bytes])

@@ -21,9 +21,9 @@ fn newest_hash(from: &Path) -> Result<HashKv, String> {
 /// Starts a member, and backs up three writes in a segment each.
 async fn with_three_segments(backup: Backup) -> Cluster {
     let cluster = start(1, backup).await;
-    kept(cluster.member(0).server(), 1).await;
+    wait_for_backup(cluster.member(0).server(), 1).await;
     for value in ["a", "b", "c"] {
-        kept(cluster.member(0).server(), cluster.client().put("key", value).await.unwrap()).await;
+        wait_for_backup(cluster.member(0).server(), cluster.client().put("key", value).await.unwrap()).await;
     }
     cluster
 }
@@ -43,7 +43,7 @@ async fn an_idle_leader_replaces_a_broken_chain() {
     ];
     let runs = cases.map(async |(part, fault)| {
         let backups = tempfile::tempdir().unwrap();
-        let cluster = with_three_segments(quick(backups.path(), NEVER_AGAIN)).await;
+        let cluster = with_three_segments(fast_backups(backups.path(), LONG_INTERVAL)).await;
         let expected = cluster.member(0).server().node().store().hash_kv(0).unwrap();
         fault(objects(backups.path()).iter().find(|path| path.to_str().unwrap().contains(part)).unwrap());
         until("a restorable backup", async || newest_hash(backups.path()) == Ok(expected)).await;
@@ -58,7 +58,7 @@ async fn an_idle_leader_replaces_a_broken_chain() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_leader_reads_the_chain_before_it_reports_health() {
     let backups = tempfile::tempdir().unwrap();
-    let mut cluster = with_three_segments(quick(backups.path(), NEVER_AGAIN)).await;
+    let mut cluster = with_three_segments(fast_backups(backups.path(), LONG_INTERVAL)).await;
     for is_corrupt in [false, true] {
         cluster.stop(0).await;
         if is_corrupt {
@@ -68,7 +68,7 @@ async fn a_new_leader_reads_the_chain_before_it_reports_health() {
         cluster.leader().await;
         until("healthy backups", async || readyz(&cluster, "/backup").await == 200).await;
         assert_eq!(newest_hash(backups.path()).unwrap().revision, 4);
-        assert_eq!(catalogue(backups.path()).timelines[0].bases.len(), 1 + usize::from(is_corrupt));
+        assert_eq!(read_catalog(backups.path()).timelines[0].bases.len(), 1 + usize::from(is_corrupt));
     }
 }
 
@@ -76,9 +76,9 @@ async fn a_new_leader_reads_the_chain_before_it_reports_health() {
 async fn restore_times_survive_a_leader_change_during_an_outage() {
     let scratch = tempfile::tempdir().unwrap();
     let (backups, away) = (scratch.path().join("backups"), scratch.path().join("away"));
-    let mut cluster = start(3, quick(&backups, NEVER_AGAIN)).await;
+    let mut cluster = start(3, fast_backups(&backups, LONG_INTERVAL)).await;
     let mut last = cluster.client().put("key", "").await.unwrap();
-    kept_by_any(&cluster, last).await;
+    wait_for_backup_by_any(&cluster, last).await;
     fs::rename(&backups, &away).unwrap();
     fs::write(&backups, "").unwrap();
     let mut times = Vec::new();
@@ -90,9 +90,9 @@ async fn restore_times_survive_a_leader_change_during_an_outage() {
     cluster.kill(cluster.leader().await).await;
     fs::remove_file(&backups).unwrap();
     fs::rename(&away, &backups).unwrap();
-    kept_by_any(&cluster, last).await;
+    wait_for_backup_by_any(&cluster, last).await;
     let revisions: BTreeSet<_> =
-        times.iter().map(|time| made_again(&backups, RestorePoint::Time(*time)).unwrap().0.revision).collect();
+        times.iter().map(|time| restore_state(&backups, RestorePoint::Time(*time)).unwrap().0.revision).collect();
     // Ideally all 20 differ, but a busy machine merges some.
     assert!(revisions.len() > 2, "{revisions:?}");
 }
@@ -101,14 +101,14 @@ async fn restore_times_survive_a_leader_change_during_an_outage() {
 async fn a_new_history_neither_deletes_nor_silently_hides_an_idle_one() {
     let (backups, scratch) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let config = |backup| kelson::Config { backup, ..kelson::Config::for_test() };
-    let source = Server::start(config(quick(backups.path(), NEVER_AGAIN))).await.unwrap();
-    kept(&source, source.client().put("key", "").await.unwrap()).await;
-    end(source).await;
+    let source = Server::start(config(fast_backups(backups.path(), LONG_INTERVAL))).await.unwrap();
+    wait_for_backup(&source, source.client().put("key", "").await.unwrap()).await;
+    stop_member(source).await;
     let before = objects(backups.path());
-    let hasty = Backup { retention: Duration::from_nanos(1), ..quick(backups.path(), NEVER_AGAIN) };
-    let empty = Server::start(config(hasty)).await.unwrap();
-    kept(&empty, 1).await;
-    end(empty).await;
+    let short_retention = Backup { retention: Duration::from_nanos(1), ..fast_backups(backups.path(), LONG_INTERVAL) };
+    let empty = Server::start(config(short_retention)).await.unwrap();
+    wait_for_backup(&empty, 1).await;
+    stop_member(empty).await;
     assert!(before.iter().all(|path| path.exists()));
     let file = scratch.path().join("s.db");
     let (code, text) = kelson(&["backup", "save", file.to_str().unwrap(), "--from", backups.path().to_str().unwrap()]);
@@ -118,8 +118,8 @@ async fn a_new_history_neither_deletes_nor_silently_hides_an_idle_one() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_newer_timeline_of_another_cluster_fails_the_health_check() {
     let backups = tempfile::tempdir().unwrap();
-    let cluster = with_three_segments(quick(backups.path(), NEVER_AGAIN)).await;
-    let other = format!("{}-20991219T010733.123Z", &catalogue(backups.path()).timelines[0].name[..16]);
+    let cluster = with_three_segments(fast_backups(backups.path(), LONG_INTERVAL)).await;
+    let other = format!("{}-20991219T010733.123Z", &read_catalog(backups.path()).timelines[0].name[..16]);
     let (store, name) = (DirectoryStore::new(backups.path(), DiskReserve::Off), BaseBackup::name(&other, 1000, 1, 1));
     store.put(&name, b"").unwrap();
     until("failing backups", async || readyz(&cluster, "/backup").await == 503).await;
@@ -131,9 +131,10 @@ async fn a_newer_timeline_of_another_cluster_fails_the_health_check() {
 async fn expiry_keeps_the_fallback_of_a_corrupt_base_backup() {
     let backups = tempfile::tempdir().unwrap();
     let mut cluster =
-        with_three_segments(Backup { retention: 2 * NEVER_AGAIN, ..quick(backups.path(), NEVER_AGAIN) }).await;
+        with_three_segments(Backup { retention: 2 * LONG_INTERVAL, ..fast_backups(backups.path(), LONG_INTERVAL) })
+            .await;
     cluster.stop(0).await;
-    let timeline = catalogue(backups.path()).timelines.remove(0);
+    let timeline = read_catalog(backups.path()).timelines.remove(0);
     let (base, path) = (&timeline.bases[0], |name: &str| backups.path().join(name));
     let [expired, fallback, corrupt] = [9, 8, 7].map(|hours| {
         let name = BaseBackup::name(&timeline.name, base.unix_millis - hours * 3_600_000, base.revision, base.index);
@@ -180,7 +181,7 @@ async fn a_timeline_of_another_cluster_id_fails_the_health_check() {
     let store = DirectoryStore::new(backups.path(), DiskReserve::Off);
     let name = BaseBackup::name("0000000000000007-20261219T010733.123Z", 1000, 1, 1);
     store.put(&name, b"").unwrap();
-    let cluster = with_three_segments(quick(backups.path(), NEVER_AGAIN)).await;
+    let cluster = with_three_segments(fast_backups(backups.path(), LONG_INTERVAL)).await;
     assert_eq!(readyz(&cluster, "/backup").await, 503);
     store.remove(&name).unwrap();
     until("healthy backups", async || readyz(&cluster, "/backup").await == 200).await;
@@ -237,13 +238,13 @@ async fn a_graceful_stop_of_all_members_uploads_the_last_writes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_loses_its_quorum_uploads_the_last_writes() {
     let backups = tempfile::tempdir().unwrap();
-    let backup = Backup { log_interval: NEVER_AGAIN, ..quick(backups.path(), NEVER_AGAIN) };
+    let backup = Backup { log_interval: LONG_INTERVAL, ..fast_backups(backups.path(), LONG_INTERVAL) };
     // A long election timeout keeps the leader in place on a busy machine.
     let builder = Cluster::builder().members(2).timing(100, 2000).config(|config| config.backup = backup);
     let mut cluster = builder.start().await.unwrap();
-    kept_by_any(&cluster, 1).await;
+    wait_for_backup_by_any(&cluster, 1).await;
     let revision = cluster.client().put("key", "last").await.unwrap();
     cluster.kill(1 - cluster.leader().await).await;
-    until("the last write", async || catalogue(backups.path()).timelines[0].revision() == revision).await;
+    until("the last write", async || read_catalog(backups.path()).timelines[0].revision() == revision).await;
     assert_eq!(newest_hash(backups.path()).unwrap().revision, revision);
 }

@@ -34,29 +34,29 @@ use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use test_support::bucket_server::BucketServer;
 use test_support::member::{Member, initial_cluster};
-use test_support::wait::{PATIENCE, until};
+use test_support::wait::{WAIT_TIMEOUT, until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::transport::Channel;
 
 use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
-use crate::helpers::grpc::{bytes, delete, delete_op, put, put_op, then};
+use crate::helpers::grpc::{bytes, delete, delete_op, put, put_op, unconditional_txn};
 use crate::helpers::test_server::TestServer;
 
 /// A fingerprint of the full state: the hash of its records plus its metadata.
-type Seen = (HashKv, Meta);
+type StoreState = (HashKv, Meta);
 
-fn see(store: &Store) -> Seen {
+fn read_state(store: &Store) -> StoreState {
     (store.hash_kv(0).unwrap(), store.meta())
 }
 
 /// Returns settings that back up log entries every 20 ms and take a snapshot every `interval`.
-fn quick(dir: &Path, interval: Duration) -> Backup {
+fn fast_backups(dir: &Path, interval: Duration) -> Backup {
     Backup { dir: Some(dir.to_owned()), interval, log_interval: Duration::from_millis(20), ..Backup::default() }
 }
 
-const NEVER_AGAIN: Duration = Duration::from_secs(3600);
+const LONG_INTERVAL: Duration = Duration::from_secs(3600);
 
 async fn start(members: usize, backup: Backup) -> Cluster {
     let builder = Cluster::builder().members(members).config(|config| {
@@ -85,21 +85,21 @@ async fn shutdown(cluster: Cluster) {
 }
 
 /// Stops one member and waits for its in-flight backup work to finish.
-async fn end(server: Server) {
+async fn stop_member(server: Server) {
     let node = Arc::downgrade(server.node());
     server.shutdown().await;
     until("the last backup to end", async || node.strong_count() == 0).await;
 }
 
 /// Waits until the backup covers `revision`.
-async fn kept(server: &Server, revision: i64) {
+async fn wait_for_backup(server: &Server, revision: i64) {
     let metrics = &server.node().meter().metrics.backup;
     until("all to be kept", async || metrics.snapshot_time.get() > 0 && metrics.backed_up_revision.get() >= revision)
         .await;
 }
 
-/// Like [`kept`], but accepts any member, because the leader may change on a busy machine.
-async fn kept_by_any(cluster: &Cluster, revision: i64) {
+/// Like [`wait_for_backup`], but accepts any member, because the leader may change on a busy machine.
+async fn wait_for_backup_by_any(cluster: &Cluster, revision: i64) {
     let has_kept = |number| {
         let metrics = &cluster.member(number).server().node().meter().metrics.backup;
         metrics.snapshot_time.get() > 0 && metrics.backed_up_revision.get() >= revision
@@ -109,14 +109,14 @@ async fn kept_by_any(cluster: &Cluster, revision: i64) {
 
 /// Runs one step of a workload that covers puts, deletes, transactions, leases, compactions and
 /// users.
-async fn live(channel: &Channel, step: u64) {
+async fn run_workload_step(channel: &Channel, step: u64) {
     let mut kv = KvClient::new(channel.clone());
     let key = |number: u64| format!("/k/{:02}", number % 17);
     match step % 12 {
         3 => {
             let writes =
                 vec![put_op(&key(step), "in one"), put_op(&key(step + 1), "in one"), delete_op(&key(step + 2), "")];
-            kv.txn(then(writes)).await.map(drop)
+            kv.txn(unconditional_txn(writes)).await.map(drop)
         }
         5 => kv.delete_range(delete("/k/03", "/k/09")).await.map(drop),
         7 => {
@@ -142,21 +142,21 @@ async fn live(channel: &Channel, step: u64) {
 }
 
 /// Runs workload steps and returns the state after each one, keyed by revision.
-async fn live_for(steps: std::ops::Range<u64>, channel: &Channel, store: &Store) -> BTreeMap<i64, Seen> {
+async fn run_workload(steps: std::ops::Range<u64>, channel: &Channel, store: &Store) -> BTreeMap<i64, StoreState> {
     let mut moments = BTreeMap::new();
     for step in steps {
-        live(channel, step).await;
-        let seen = see(store);
+        run_workload_step(channel, step).await;
+        let seen = read_state(store);
         moments.insert(seen.0.revision, seen);
     }
     moments
 }
 
-fn made_again(from: &Path, at: RestorePoint) -> Result<Seen, String> {
+fn restore_state(from: &Path, at: RestorePoint) -> Result<StoreState, String> {
     let (depot, catalogue) = backup::open(from.to_str().unwrap(), &Encryption::default())?;
     let rewound = restore_to(&*depot, &catalogue, at)?;
     assert_eq!(rewound.corruptions, Vec::<String>::new());
-    Ok(see(rewound.state.store()))
+    Ok(read_state(rewound.state.store()))
 }
 
 /// Writes the state at `point` to a snapshot file.
@@ -173,7 +173,7 @@ fn findings(from: &Path) -> Vec<String> {
     verify(&*depot, &catalogue).findings
 }
 
-fn catalogue(from: &Path) -> Catalog {
+fn read_catalog(from: &Path) -> Catalog {
     backup::open(from.to_str().unwrap(), &Encryption::default()).unwrap().1
 }
 
@@ -189,31 +189,31 @@ fn objects(from: &Path) -> Vec<PathBuf> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restores_any_revision_and_time() {
     let backups = tempfile::tempdir().unwrap();
-    let cluster = start(1, quick(backups.path(), NEVER_AGAIN)).await;
+    let cluster = start(1, fast_backups(backups.path(), LONG_INTERVAL)).await;
     let (server, channel) = (cluster.member(0).server(), cluster.member(0).channel());
     let store = server.node().store();
-    kept(server, store.revision()).await;
-    let mut moments = live_for(0..70, &channel, store).await;
-    let halfway = see(store);
-    kept(server, halfway.0.revision).await;
+    wait_for_backup(server, store.revision()).await;
+    let mut moments = run_workload(0..70, &channel, store).await;
+    let halfway = read_state(store);
+    wait_for_backup(server, halfway.0.revision).await;
     let clock = &server.node().meter().clock;
     let time = clock.unix_millis();
     until("another time", async || clock.unix_millis() > time).await;
-    moments.extend(live_for(70..100, &channel, store).await);
-    kept(server, store.revision()).await;
+    moments.extend(run_workload(70..100, &channel, store).await);
+    wait_for_backup(server, store.revision()).await;
 
-    let newest = see(store);
+    let newest = read_state(store);
     assert!(newest.1.compact_revision > 50 && newest.1.leases.len() > 5 && newest.1.auth.is_some(), "{newest:?}");
     for (revision, seen) in &moments {
         assert_eq!(
-            made_again(backups.path(), RestorePoint::Revision(*revision)).as_ref(),
+            restore_state(backups.path(), RestorePoint::Revision(*revision)).as_ref(),
             Ok(seen),
             "revision {revision}"
         );
     }
-    assert_eq!(made_again(backups.path(), RestorePoint::Time(time)), Ok(halfway));
-    assert_eq!(made_again(backups.path(), RestorePoint::Newest), Ok(newest.clone()));
-    let beyond = made_again(backups.path(), RestorePoint::Revision(newest.0.revision + 1)).unwrap_err();
+    assert_eq!(restore_state(backups.path(), RestorePoint::Time(time)), Ok(halfway));
+    assert_eq!(restore_state(backups.path(), RestorePoint::Newest), Ok(newest.clone()));
+    let beyond = restore_state(backups.path(), RestorePoint::Revision(newest.0.revision + 1)).unwrap_err();
     assert!(beyond.contains(&format!("to {}", newest.0.revision)), "{beyond}");
     assert_eq!(findings(backups.path()), Vec::<String>::new());
     cluster.shutdown().await;
@@ -222,28 +222,28 @@ async fn restores_any_revision_and_time() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_leader_continues_the_timeline() {
     let backups = tempfile::tempdir().unwrap();
-    let mut cluster = start(3, quick(backups.path(), Duration::from_millis(500))).await;
+    let mut cluster = start(3, fast_backups(backups.path(), Duration::from_millis(500))).await;
     let mut moments = BTreeMap::new();
     for round in 0..4 {
         let leader = cluster.leader().await;
         let (server, channel) = (cluster.member(leader).server(), cluster.member(leader).channel());
-        kept_by_any(&cluster, server.node().store().revision()).await;
-        moments.extend(live_for(round * 20..round * 20 + 20, &channel, server.node().store()).await);
+        wait_for_backup_by_any(&cluster, server.node().store().revision()).await;
+        moments.extend(run_workload(round * 20..round * 20 + 20, &channel, server.node().store()).await);
         // Either this leader or the next one backs up the last entries.
         cluster.kill(leader).await;
         cluster.leader().await;
         cluster.restart(leader).await.unwrap();
     }
     let leader = cluster.leader().await;
-    kept_by_any(&cluster, cluster.member(leader).server().node().store().revision()).await;
+    wait_for_backup_by_any(&cluster, cluster.member(leader).server().node().store().revision()).await;
 
-    let catalogue = catalogue(backups.path());
+    let catalogue = read_catalog(backups.path());
     let [timeline] = &catalogue.timelines[..] else { panic!("one cluster has one timeline: {catalogue:#?}") };
     assert_eq!(findings(backups.path()), Vec::<String>::new());
     let begins = timeline.bases[0].revision;
     for (revision, seen) in moments.iter().filter(|(revision, _)| **revision > begins) {
         assert_eq!(
-            made_again(backups.path(), RestorePoint::Revision(*revision)).as_ref(),
+            restore_state(backups.path(), RestorePoint::Revision(*revision)).as_ref(),
             Ok(seen),
             "revision {revision}"
         );
@@ -254,12 +254,12 @@ async fn new_leader_continues_the_timeline() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn zero_retention_keeps_all_backups() {
     let backups = tempfile::tempdir().unwrap();
-    let backup = Backup { retention: Duration::ZERO, ..quick(backups.path(), Duration::from_millis(100)) };
+    let backup = Backup { retention: Duration::ZERO, ..fast_backups(backups.path(), Duration::from_millis(100)) };
     let cluster = start(1, backup).await;
     let server = cluster.member(0).server();
     until("five base backups", async || {
-        kept(server, server.client().put("key", "").await.unwrap()).await;
-        catalogue(backups.path()).timelines[0].bases.len() >= 5
+        wait_for_backup(server, server.client().put("key", "").await.unwrap()).await;
+        read_catalog(backups.path()).timelines[0].bases.len() >= 5
     })
     .await;
     shutdown(cluster).await;
@@ -268,23 +268,24 @@ async fn zero_retention_keeps_all_backups() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retention_deletes_old_backups_and_keeps_the_newest() {
     let backups = tempfile::tempdir().unwrap();
-    let backup = Backup { retention: Duration::from_nanos(1), ..quick(backups.path(), Duration::from_millis(100)) };
+    let backup =
+        Backup { retention: Duration::from_nanos(1), ..fast_backups(backups.path(), Duration::from_millis(100)) };
     let cluster = start(1, backup).await;
     let (server, channel) = (cluster.member(0).server(), cluster.member(0).channel());
     let store = server.node().store();
-    kept(server, store.revision()).await;
-    let first = catalogue(backups.path()).timelines[0].bases[0].clone();
-    live_for(0..30, &channel, store).await;
+    wait_for_backup(server, store.revision()).await;
+    let first = read_catalog(backups.path()).timelines[0].bases[0].clone();
+    run_workload(0..30, &channel, store).await;
     until("the first snapshot to go", async || {
-        catalogue(backups.path()).timelines[0].bases.iter().all(|base| base.index > first.index)
+        read_catalog(backups.path()).timelines[0].bases.iter().all(|base| base.index > first.index)
     })
     .await;
-    kept(server, store.revision()).await;
-    let newest = see(store);
+    wait_for_backup(server, store.revision()).await;
+    let newest = read_state(store);
     shutdown(cluster).await;
-    assert_eq!(made_again(backups.path(), RestorePoint::Newest), Ok(newest));
-    assert!(made_again(backups.path(), RestorePoint::Revision(first.revision)).is_err());
-    let timeline = &catalogue(backups.path()).timelines[0];
+    assert_eq!(restore_state(backups.path(), RestorePoint::Newest), Ok(newest));
+    assert!(restore_state(backups.path(), RestorePoint::Revision(first.revision)).is_err());
+    let timeline = &read_catalog(backups.path()).timelines[0];
     assert!(timeline.bases.len() <= 3, "{timeline:#?}");
 }
 
@@ -292,20 +293,20 @@ async fn retention_deletes_old_backups_and_keeps_the_newest() {
 async fn store_outage_is_reported_and_backups_resume() {
     let scratch = tempfile::tempdir().unwrap();
     let (backups, away) = (scratch.path().join("backups"), scratch.path().join("away"));
-    let cluster = start(1, quick(&backups, NEVER_AGAIN)).await;
+    let cluster = start(1, fast_backups(&backups, LONG_INTERVAL)).await;
     let (server, channel) = (cluster.member(0).server(), cluster.member(0).channel());
     let (store, metrics) = (server.node().store(), &server.node().meter().metrics.backup);
-    kept(server, store.revision()).await;
-    let mut moments = live_for(0..20, &channel, store).await;
+    wait_for_backup(server, store.revision()).await;
+    let mut moments = run_workload(0..20, &channel, store).await;
     let before = store.revision();
-    kept(server, before).await;
+    wait_for_backup(server, before).await;
     let kept_index = server.node().status().applied_index;
     assert_eq!(readyz(&cluster, "/backup").await, 200);
 
     // Replace the directory with a file so that uploads fail.
     fs::rename(&backups, &away).unwrap();
     fs::write(&backups, "").unwrap();
-    live_for(20..40, &channel, store).await;
+    run_workload(20..40, &channel, store).await;
     until("a failure", async || metrics.failures.get() > 0).await;
     assert_eq!(readyz(&cluster, "/backup").await, 503);
     assert_eq!(readyz(&cluster, "").await, 200, "clients need not care");
@@ -316,17 +317,21 @@ async fn store_outage_is_reported_and_backups_resume() {
     fs::remove_file(&backups).unwrap();
     fs::rename(&away, &backups).unwrap();
 
-    until("a new snapshot", async || catalogue(&backups).timelines[0].bases.len() == 2).await;
+    until("a new snapshot", async || read_catalog(&backups).timelines[0].bases.len() == 2).await;
     until("all to be well", async || readyz(&cluster, "/backup").await == 200).await;
-    moments.extend(live_for(40..60, &channel, store).await);
-    kept(server, store.revision()).await;
+    moments.extend(run_workload(40..60, &channel, store).await);
+    wait_for_backup(server, store.revision()).await;
     cluster.shutdown().await;
     assert!(findings(&backups).iter().any(|finding| finding.contains("missing")), "{:?}", findings(&backups));
-    let begins = catalogue(&backups).timelines[0].bases[0].revision;
+    let begins = read_catalog(&backups).timelines[0].bases[0].revision;
     for (revision, seen) in moments.iter().filter(|(revision, _)| **revision > begins) {
-        assert_eq!(made_again(&backups, RestorePoint::Revision(*revision)).as_ref(), Ok(seen), "revision {revision}");
+        assert_eq!(
+            restore_state(&backups, RestorePoint::Revision(*revision)).as_ref(),
+            Ok(seen),
+            "revision {revision}"
+        );
     }
-    let refusal = made_again(&backups, RestorePoint::Revision(lost - 1)).unwrap_err();
+    let refusal = restore_state(&backups, RestorePoint::Revision(lost - 1)).unwrap_err();
     assert!(refusal.contains("missing") && refusal.contains(&format!("--at {before}")), "{refusal}");
 }
 
@@ -336,22 +341,22 @@ async fn readyz(cluster: &Cluster, path: &str) -> u16 {
     let mut stream = TcpStream::connect(address).await.unwrap();
     let request = format!("GET /readyz{path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer.split(' ').nth(1).unwrap().parse().unwrap()
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response.split(' ').nth(1).unwrap().parse().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn verify_detects_corruption_and_restore_falls_back() {
     let backups = tempfile::tempdir().unwrap();
-    let cluster = start(1, quick(backups.path(), Duration::from_millis(300))).await;
+    let cluster = start(1, fast_backups(backups.path(), Duration::from_millis(300))).await;
     let (server, channel) = (cluster.member(0).server(), cluster.member(0).channel());
     let store = server.node().store();
-    kept(server, store.revision()).await;
-    live_for(0..30, &channel, store).await;
-    until("a second snapshot", async || catalogue(backups.path()).timelines[0].bases.len() > 1).await;
-    kept(server, store.revision()).await;
-    let newest = see(store);
+    wait_for_backup(server, store.revision()).await;
+    run_workload(0..30, &channel, store).await;
+    until("a second snapshot", async || read_catalog(backups.path()).timelines[0].bases.len() > 1).await;
+    wait_for_backup(server, store.revision()).await;
+    let newest = read_state(store);
     shutdown(cluster).await;
 
     let whole = objects(backups.path());
@@ -373,13 +378,13 @@ async fn verify_detects_corruption_and_restore_falls_back() {
     assert_eq!(findings(backups.path()), Vec::<String>::new());
 
     // If the newest snapshot is corrupt, restore uses the previous one and replays more of the log.
-    let bases = catalogue(backups.path()).timelines[0].bases.clone();
+    let bases = read_catalog(backups.path()).timelines[0].bases.clone();
     let last = backups.path().join(&bases.last().unwrap().name);
     let good = fs::read(&last).unwrap();
     fs::write(&last, &good[..good.len() / 2]).unwrap();
     let (depot, catalogue) = backup::open(backups.path().to_str().unwrap(), &Encryption::default()).unwrap();
     let rewound = restore_to(&*depot, &catalogue, RestorePoint::Newest).unwrap();
-    assert_eq!(see(rewound.state.store()), newest);
+    assert_eq!(read_state(rewound.state.store()), newest);
     assert_eq!(rewound.corruptions.len(), 1);
 }
 
@@ -412,10 +417,10 @@ async fn crash_during_upload_leaves_a_valid_backup() {
         member.kill();
         let unfinished = objects(&backups).iter().filter(|path| is_unfinished(path)).count();
         assert_eq!(findings(&backups), Vec::<String>::new(), "round {round}");
-        let catalogue = catalogue(&backups);
+        let catalogue = read_catalog(&backups);
         let listed: usize = catalogue.timelines.iter().map(|line| line.bases.len() + line.segments.len()).sum();
         assert_eq!(listed + unfinished, objects(&backups).len());
-        let Ok(_) = made_again(&backups, RestorePoint::Newest) else {
+        let Ok(_) = restore_state(&backups, RestorePoint::Newest) else {
             panic!("round {round}: nothing can be restored")
         };
         member.restart();
@@ -423,11 +428,11 @@ async fn crash_during_upload_leaves_a_valid_backup() {
     }
     let (last, _) = member.client().put("/last", "written").await;
     until("the last write to be kept", async || {
-        catalogue(&backups).timelines.iter().any(|line| line.revision() >= last)
+        read_catalog(&backups).timelines.iter().any(|line| line.revision() >= last)
     })
     .await;
     member.stop().await;
-    assert_eq!(catalogue(&backups).timelines.len(), 1, "the cluster is the same");
+    assert_eq!(read_catalog(&backups).timelines.len(), 1, "the cluster is the same");
     let (depot, catalogue) = backup::open(backups.to_str().unwrap(), &Encryption::default()).unwrap();
     let rewound = restore_to(&*depot, &catalogue, RestorePoint::Newest).unwrap();
     assert_eq!(rewound.state.store().sizes().keys, FILLED_KEYS as u64 + KILLS + 1);
@@ -439,10 +444,10 @@ fn is_unfinished(path: &Path) -> bool {
 
 /// Runs the binary and returns its exit code and combined output.
 fn kelson(args: &[&str]) -> (i32, String) {
-    kelson_knowing(&[], args)
+    kelson_with_env(&[], args)
 }
 
-fn kelson_knowing(environment: &[(&'static str, String)], args: &[&str]) -> (i32, String) {
+fn kelson_with_env(environment: &[(&'static str, String)], args: &[&str]) -> (i32, String) {
     let output = Command::new(KELSON).args(args).env_clear().envs(environment.iter().cloned()).output().unwrap();
     let text = [output.stdout, output.stderr].concat();
     (output.status.code().unwrap(), String::from_utf8(text).unwrap())
@@ -453,29 +458,29 @@ async fn cli_lists_verifies_drills_and_restores() {
     let scratch = tempfile::tempdir().unwrap();
     let path = |name: &str| scratch.path().join(name).to_str().unwrap().to_owned();
     let from = path("backups");
-    let cluster = start(1, quick(Path::new(&from), Duration::from_millis(300))).await;
+    let cluster = start(1, fast_backups(Path::new(&from), Duration::from_millis(300))).await;
     let (server, channel) = (cluster.member(0).server(), cluster.member(0).channel());
     let store = server.node().store();
-    kept(server, store.revision()).await;
+    wait_for_backup(server, store.revision()).await;
     let wanted = {
-        let answer = KvClient::new(channel.clone()).put(put("/precious", "here")).await.unwrap();
-        answer.into_inner().header.unwrap().revision
+        let response = KvClient::new(channel.clone()).put(put("/precious", "here")).await.unwrap();
+        response.into_inner().header.unwrap().revision
     };
     KvClient::new(channel.clone()).delete_range(delete("\0", "\0")).await.unwrap();
-    until("a second snapshot", async || catalogue(Path::new(&from)).timelines[0].bases.len() > 1).await;
-    kept(server, store.revision()).await;
+    until("a second snapshot", async || read_catalog(Path::new(&from)).timelines[0].bases.len() > 1).await;
+    wait_for_backup(server, store.revision()).await;
     shutdown(cluster).await;
 
-    let (code, said) = kelson(&["backup", "list", "--from", &from]);
-    assert!(code == 0 && said.contains("snapshot ") && said.contains("log until"), "{said}");
-    let (code, said) = kelson(&["backup", "verify", "--from", &from]);
-    assert!(code == 0 && said.contains("all are intact"), "{said}");
-    let (code, said) = kelson(&["backup", "drill", "--from", &from]);
-    assert!(code == 0 && said.contains("matches the backup") && said.contains("reproduces"), "{said}");
+    let (code, printed) = kelson(&["backup", "list", "--from", &from]);
+    assert!(code == 0 && printed.contains("snapshot ") && printed.contains("log until"), "{printed}");
+    let (code, printed) = kelson(&["backup", "verify", "--from", &from]);
+    assert!(code == 0 && printed.contains("all are intact"), "{printed}");
+    let (code, printed) = kelson(&["backup", "drill", "--from", &from]);
+    assert!(code == 0 && printed.contains("matches the backup") && printed.contains("reproduces"), "{printed}");
 
     let (at, data) = (wanted.to_string(), path("restored"));
-    let (code, said) = kelson(&["restore", "--from", &from, "--at", &at, "--data-dir", &data]);
-    assert!(code == 0 && said.contains(&format!("revision {wanted}")), "{said}");
+    let (code, printed) = kelson(&["restore", "--from", &from, "--at", &at, "--data-dir", &data]);
+    assert!(code == 0 && printed.contains(&format!("revision {wanted}")), "{printed}");
     let config = kelson::Config { data_dir: Some(data.clone().into()), ..kelson::Config::for_test() };
     let member = TestServer::start_with(config).await;
     assert_eq!(member.get("/precious").await.as_deref(), Some("here"));
@@ -485,16 +490,20 @@ async fn cli_lists_verifies_drills_and_restores() {
     assert_eq!(left.len(), 2, "nothing but backups and data: {left:?}");
 
     let file = path("snapshot.db");
-    let (code, said) = kelson(&["backup", "save", &file, "--from", &from, "--at", &at]);
-    assert_eq!(code, 0, "{said}");
-    let (code, said) = kelson(&["snapshot", "status", &file]);
-    assert!(code == 0 && said.contains(&format!(", {wanted}, ")), "{said}");
+    let (code, printed) = kelson(&["backup", "save", &file, "--from", &from, "--at", &at]);
+    assert_eq!(code, 0, "{printed}");
+    let (code, printed) = kelson(&["snapshot", "status", &file]);
+    assert!(code == 0 && printed.contains(&format!(", {wanted}, ")), "{printed}");
 
     let zone = [("TZ", "CET-1CEST,M3.5.0,M10.5.0/3".to_owned())];
-    let (code, said) = kelson_knowing(&zone, &["backup", "save", "x.db", "--from", &from, "--at", "2026-07-01 12:00"]);
-    assert!(code == 1 && said.contains("12:00:00.000Z for UTC, or 2026-07-01T12:00:00.000+02:00 for local"), "{said}");
-    let (code, said) = kelson(&["backup", "save", &path("now.db"), "--from", &from, "--at", "1ms ago"]);
-    assert!(code == 0 && said.contains("warning: the backup ends at"), "{said}");
+    let (code, printed) =
+        kelson_with_env(&zone, &["backup", "save", "x.db", "--from", &from, "--at", "2026-07-01 12:00"]);
+    assert!(
+        code == 1 && printed.contains("12:00:00.000Z for UTC, or 2026-07-01T12:00:00.000+02:00 for local"),
+        "{printed}"
+    );
+    let (code, printed) = kelson(&["backup", "save", &path("now.db"), "--from", &from, "--at", "1ms ago"]);
+    assert!(code == 0 && printed.contains("warning: the backup ends at"), "{printed}");
 
     for (args, words) in [
         (vec!["backup", "restore", "--from", &from, "--data-dir", &data], "is not empty"),
@@ -506,13 +515,13 @@ async fn cli_lists_verifies_drills_and_restores() {
         (vec!["backup", "list"], "missing required flag --from"),
         (vec!["backup", "restore", "--at", "5", "--data-dir", "x"], "--from"),
     ] {
-        let (code, said) = kelson(&args);
-        assert!(code != 0 && said.contains(words), "{args:?}: {said}");
+        let (code, printed) = kelson(&args);
+        assert!(code != 0 && printed.contains(words), "{args:?}: {printed}");
     }
     let damaged = objects(Path::new(&from)).into_iter().find(|path| path.to_str().unwrap().contains("/log-")).unwrap();
     fs::write(&damaged, "nonsense").unwrap();
-    let (code, said) = kelson(&["backup", "verify", "--from", &from]);
-    assert!(code == 1 && said.contains(damaged.file_name().unwrap().to_str().unwrap()), "{said}");
+    let (code, printed) = kelson(&["backup", "verify", "--from", &from]);
+    assert!(code == 1 && printed.contains(damaged.file_name().unwrap().to_str().unwrap()), "{printed}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -521,14 +530,14 @@ async fn restored_cluster_starts_new_timeline_and_keeps_the_old() {
     let (backups, data) = (scratch.path().join("backups"), scratch.path().join("data"));
     let config = |dir: &str| kelson::Config {
         data_dir: Some(data.join(dir)),
-        backup: quick(&backups, NEVER_AGAIN),
+        backup: fast_backups(&backups, LONG_INTERVAL),
         ..kelson::Config::for_test()
     };
     let server = Server::start(config("first")).await.unwrap();
     let channel = tonic::transport::Endpoint::from_shared(server.client_endpoint()).unwrap().connect().await.unwrap();
-    kept(&server, server.node().store().revision()).await;
-    let old = live_for(0..30, &channel, server.node().store()).await;
-    kept(&server, server.node().store().revision()).await;
+    wait_for_backup(&server, server.node().store().revision()).await;
+    let old = run_workload(0..30, &channel, server.node().store()).await;
+    wait_for_backup(&server, server.node().store().revision()).await;
     server.shutdown().await;
 
     let back = *old.keys().nth(10).unwrap();
@@ -540,21 +549,21 @@ async fn restored_cluster_starts_new_timeline_and_keeps_the_old() {
     let channel = tonic::transport::Endpoint::from_shared(server.client_endpoint()).unwrap().connect().await.unwrap();
     assert_eq!(server.node().store().hash_kv(0).unwrap(), old[&back].0);
     KvClient::new(channel.clone()).put(pb::PutRequest { key: bytes("/new"), ..Default::default() }).await.unwrap();
-    let new = see(server.node().store());
-    kept(&server, new.0.revision).await;
+    let new = read_state(server.node().store());
+    wait_for_backup(&server, new.0.revision).await;
     server.shutdown().await;
 
-    let lines = catalogue(&backups).timelines;
+    let lines = read_catalog(&backups).timelines;
     assert_eq!(lines.len(), 2, "{lines:#?}");
-    assert_eq!(made_again(&backups, RestorePoint::Newest), Ok(new.clone()));
-    assert_eq!(made_again(&backups, RestorePoint::Revision(new.0.revision)), Ok(new));
+    assert_eq!(restore_state(&backups, RestorePoint::Newest), Ok(new.clone()));
+    assert_eq!(restore_state(&backups, RestorePoint::Revision(new.0.revision)), Ok(new));
     let (last, seen) = old.last_key_value().unwrap();
     assert_eq!(
-        made_again(&backups, RestorePoint::Revision(*last)).as_ref(),
+        restore_state(&backups, RestorePoint::Revision(*last)).as_ref(),
         Ok(seen),
         "the newer timeline does not have it"
     );
-    assert_eq!(made_again(&backups.join(&lines[0].name), RestorePoint::Newest).as_ref(), Ok(seen));
+    assert_eq!(restore_state(&backups.join(&lines[0].name), RestorePoint::Newest).as_ref(), Ok(seen));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -563,14 +572,14 @@ async fn new_timeline_supersedes_one_dated_in_the_future() {
     let (backups, file) = (scratch.path().join("backups"), scratch.path().join("snapshot.db"));
     let config = |dir: &str| kelson::Config {
         data_dir: Some(scratch.path().join(dir)),
-        backup: quick(&backups, NEVER_AGAIN),
+        backup: fast_backups(&backups, LONG_INTERVAL),
         ..kelson::Config::for_test()
     };
     let server = Server::start(config("first")).await.unwrap();
-    kept(&server, server.node().store().revision()).await;
-    end(server).await;
+    wait_for_backup(&server, server.node().store().revision()).await;
+    stop_member(server).await;
     export(&backups, RestorePoint::Newest, &file);
-    let name = catalogue(&backups).timelines[0].name.clone();
+    let name = read_catalog(&backups).timelines[0].name.clone();
     let ahead = format!("{}-20991219T010733.123Z", &name[..16]);
     fs::rename(backups.join(&name), backups.join(&ahead)).unwrap();
 
@@ -578,11 +587,11 @@ async fn new_timeline_supersedes_one_dated_in_the_future() {
     kelson::restore::restore(&config("second"), &source).unwrap();
     let server = Server::start(config("second")).await.unwrap();
     server.client().put("new", "value").await.unwrap();
-    let new = see(server.node().store());
-    kept(&server, new.0.revision).await;
+    let new = read_state(server.node().store());
+    wait_for_backup(&server, new.0.revision).await;
     server.shutdown().await;
-    assert_eq!(catalogue(&backups).timelines[0].name, ahead);
-    assert_eq!(made_again(&backups, RestorePoint::Newest), Ok(new));
+    assert_eq!(read_catalog(&backups).timelines[0].name, ahead);
+    assert_eq!(restore_state(&backups, RestorePoint::Newest), Ok(new));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -591,14 +600,14 @@ async fn retention_keeps_usual_snapshot_count_after_downtime() {
     let backups = scratch.path().join("backups");
     let config = || kelson::Config {
         data_dir: Some(scratch.path().join("data")),
-        backup: Backup { retention: 4 * NEVER_AGAIN, ..quick(&backups, NEVER_AGAIN) },
+        backup: Backup { retention: 4 * LONG_INTERVAL, ..fast_backups(&backups, LONG_INTERVAL) },
         ..kelson::Config::for_test()
     };
     let server = Server::start(config()).await.unwrap();
-    kept(&server, server.node().store().revision()).await;
-    end(server).await;
+    wait_for_backup(&server, server.node().store().revision()).await;
+    stop_member(server).await;
     // Simulate hourly snapshots followed by six hours of downtime.
-    let timeline = catalogue(&backups).timelines.remove(0);
+    let timeline = read_catalog(&backups).timelines.remove(0);
     let last = &timeline.bases[0];
     for hours in 6..12 {
         let name = BaseBackup::name(&timeline.name, last.unix_millis - hours * 3_600_000, last.revision, last.index);
@@ -607,12 +616,12 @@ async fn retention_keeps_usual_snapshot_count_after_downtime() {
     fs::remove_file(backups.join(&last.name)).unwrap();
 
     let times = || -> Vec<u64> {
-        let timelines = catalogue(&backups).timelines;
+        let timelines = read_catalog(&backups).timelines;
         timelines.iter().flat_map(|timeline| &timeline.bases).map(|base| base.unix_millis).collect()
     };
     let server = Server::start(config()).await.unwrap();
     until("a new snapshot", async || times().iter().any(|time| *time >= last.unix_millis)).await;
-    end(server).await;
+    stop_member(server).await;
     assert_eq!(times().len(), 4);
 }
 
@@ -622,12 +631,12 @@ async fn restore_by_time_excludes_writes_after_clock_stepped_back() {
     let backups = scratch.path().join("backups");
     let config = || kelson::Config {
         data_dir: Some(scratch.path().join("data")),
-        backup: quick(&backups, NEVER_AGAIN),
+        backup: fast_backups(&backups, LONG_INTERVAL),
         ..kelson::Config::for_test()
     };
     let write = async |server: &Server, value: &'static str| {
         let revision = server.client().put("key", value).await.unwrap();
-        kept(server, revision).await;
+        wait_for_backup(server, revision).await;
     };
     let server = Server::start(config()).await.unwrap();
     for value in ["one", "two", "three", "four", "five", "six"] {
@@ -637,10 +646,10 @@ async fn restore_by_time_excludes_writes_after_clock_stepped_back() {
     let (before, index) = (hash(&server), server.node().status().applied_index);
     let time = server.node().meter().clock.unix_millis();
     write(&server, "behind").await;
-    end(server).await;
+    stop_member(server).await;
 
     let depot = DirectoryStore::new(&backups, DiskReserve::Off);
-    let timeline = catalogue(&backups).timelines.remove(0);
+    let timeline = read_catalog(&backups).timelines.remove(0);
     let behind: Vec<&Segment> = timeline.segments.iter().filter(|segment| segment.last > index).collect();
     assert!(!behind.is_empty() && behind.len() < timeline.segments.len() / 2, "{timeline:#?}");
     for Segment { name, first, last, revision, .. } in behind {
@@ -657,19 +666,19 @@ async fn restore_by_time_excludes_writes_after_clock_stepped_back() {
     let server = Server::start(config()).await.unwrap();
     write(&server, "right again").await;
     let newest = hash(&server);
-    end(server).await;
-    assert_eq!(catalogue(&backups).timelines.len(), 1);
-    assert_eq!(made_again(&backups, RestorePoint::Time(time)).map(|seen| seen.0), Ok(before));
-    assert_eq!(made_again(&backups, RestorePoint::Newest).map(|seen| seen.0), Ok(newest));
+    stop_member(server).await;
+    assert_eq!(read_catalog(&backups).timelines.len(), 1);
+    assert_eq!(restore_state(&backups, RestorePoint::Time(time)).map(|seen| seen.0), Ok(before));
+    assert_eq!(restore_state(&backups, RestorePoint::Newest).map(|seen| seen.0), Ok(newest));
 }
 
 /// A backup store whose puts block while `is_held` is set.
-struct Slow {
+struct BlockingStore {
     place: DirectoryStore,
     is_held: AtomicBool,
 }
 
-impl BackupStore for Slow {
+impl BackupStore for BlockingStore {
     fn list(&self) -> io::Result<Vec<ObjectInfo>> {
         self.place.list()
     }
@@ -712,12 +721,13 @@ async fn slow_store_does_not_coarsen_restore_times() {
     let cluster = start(1, Backup::default()).await;
     let (server, client) = (cluster.member(0).server(), cluster.client());
     let place = DirectoryStore::new(backups.path(), DiskReserve::Off);
-    let depot = Arc::new(Slow { place, is_held: AtomicBool::new(false) });
-    let (options, status) = (quick(backups.path(), NEVER_AGAIN), Arc::new(backup::BackupStatus::new(NEVER_AGAIN)));
+    let depot = Arc::new(BlockingStore { place, is_held: AtomicBool::new(false) });
+    let (options, status) =
+        (fast_backups(backups.path(), LONG_INTERVAL), Arc::new(backup::BackupStatus::new(LONG_INTERVAL)));
     let config = kelson::Config { backup: options, ..kelson::Config::for_test() };
     let keeping =
         tokio::spawn(backup::run(server.node().clone(), depot.clone(), config, status, backup::Shutdown::default()));
-    kept(server, server.node().store().revision()).await;
+    wait_for_backup(server, server.node().store().revision()).await;
 
     depot.is_held.store(true, Ordering::Relaxed);
     let mut times = Vec::new();
@@ -727,23 +737,23 @@ async fn slow_store_does_not_coarsen_restore_times() {
         times.push(server.node().meter().clock.unix_millis());
     }
     depot.is_held.store(false, Ordering::Relaxed);
-    kept(server, server.node().store().revision()).await;
+    wait_for_backup(server, server.node().store().revision()).await;
     keeping.abort();
     cluster.shutdown().await;
     let revisions: BTreeSet<_> =
-        times.iter().map(|time| made_again(backups.path(), RestorePoint::Time(*time)).unwrap().0.revision).collect();
+        times.iter().map(|time| restore_state(backups.path(), RestorePoint::Time(*time)).unwrap().0.revision).collect();
     // Ideally all 20 differ, but a busy machine merges some.
     assert!(revisions.len() > 5, "{revisions:?}");
 }
 
 /// Number of 1 MiB values, enough to force a multipart upload.
-const SENT_IN_PARTS: usize = 20;
-const PART_OF_THEM_BYTES: usize = 1 << 20;
+const MULTIPART_VALUES: usize = 20;
+const MULTIPART_VALUE_BYTES: usize = 1 << 20;
 
 /// Returns true if `backup list` shows both a snapshot and the log at `revision`. The snapshot
 /// implies that no torn upload remains before it, and the log covers the revisions between
 /// snapshots.
-fn holds(list: &str, revision: i64) -> bool {
+fn lists_revision(list: &str, revision: i64) -> bool {
     let has =
         |what: &str| list.lines().any(|line| line.contains(what) && line.contains(&format!("revision {revision} ")));
     has("snapshot ") && has("log until ")
@@ -761,17 +771,17 @@ async fn backs_up_to_google_cloud_storage() {
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     let mut last = 0;
-    for number in 0..SENT_IN_PARTS {
-        (last, _) = member.client().put(&format!("/large/{number}"), &"x".repeat(PART_OF_THEM_BYTES)).await;
+    for number in 0..MULTIPART_VALUES {
+        (last, _) = member.client().put(&format!("/large/{number}"), &"x".repeat(MULTIPART_VALUE_BYTES)).await;
     }
-    let ask = |args: &[&str]| kelson_knowing(&environment, args);
-    until("all to be kept", async || holds(&ask(&["backup", "list", "--from", from]).1, last)).await;
+    let ask = |args: &[&str]| kelson_with_env(&environment, args);
+    until("all to be kept", async || lists_revision(&ask(&["backup", "list", "--from", from]).1, last)).await;
     member.stop().await;
     assert!(store.paths().iter().all(|path| path.starts_with("bucket/some/prefix/")), "{:?}", store.paths());
-    let (code, said) = ask(&["backup", "verify", "--from", from]);
-    assert!(code == 0 && said.contains("all are intact"), "{said}");
-    let (code, said) = ask(&["backup", "drill", "--from", from]);
-    assert!(code == 0 && said.contains("matches the backup"), "{said}");
+    let (code, printed) = ask(&["backup", "verify", "--from", from]);
+    assert!(code == 0 && printed.contains("all are intact"), "{printed}");
+    let (code, printed) = ask(&["backup", "drill", "--from", from]);
+    assert!(code == 0 && printed.contains("matches the backup"), "{printed}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -790,13 +800,13 @@ async fn flaky_s3_store_causes_no_lost_or_torn_backups() {
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     let client = member.client();
-    for number in 0..SENT_IN_PARTS {
-        client.put(&format!("/large/{number}"), &"x".repeat(PART_OF_THEM_BYTES)).await;
+    for number in 0..MULTIPART_VALUES {
+        client.put(&format!("/large/{number}"), &"x".repeat(MULTIPART_VALUE_BYTES)).await;
     }
-    let ask = |args: &[&str]| kelson_knowing(&environment, args);
-    let holds = |revision| holds(&ask(&["backup", "list", "--from", from]).1, revision);
+    let ask = |args: &[&str]| kelson_with_env(&environment, args);
+    let is_listed = |revision| lists_revision(&ask(&["backup", "list", "--from", from]).1, revision);
     let (first, _) = client.put("/begun", "now").await;
-    until("a first snapshot", async || holds(first)).await;
+    until("a first snapshot", async || is_listed(first)).await;
 
     store.fail_one_in(6);
     let mut moments = Vec::new();
@@ -819,29 +829,29 @@ async fn flaky_s3_store_causes_no_lost_or_torn_backups() {
     let (last, _) = client.put("/last", "written").await;
     // Allow extra time, because the uploader backs off after repeated failures.
     let kept = async {
-        while !holds(last) {
+        while !is_listed(last) {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(6 * PATIENCE, kept).await.expect("all to be kept");
+    tokio::time::timeout(6 * WAIT_TIMEOUT, kept).await.expect("all to be kept");
     member.stop().await;
 
-    let (code, said) = ask(&["backup", "verify", "--from", from]);
-    assert!(code == 0 && said.contains("all are intact"), "{said}");
-    let (code, said) = ask(&["backup", "drill", "--from", from]);
-    assert!(code == 0 && said.contains("matches the backup"), "{said}");
+    let (code, printed) = ask(&["backup", "verify", "--from", from]);
+    assert!(code == 0 && printed.contains("all are intact"), "{printed}");
+    let (code, printed) = ask(&["backup", "drill", "--from", from]);
+    assert!(code == 0 && printed.contains("matches the backup"), "{printed}");
     for (revision, hash) in moments {
         let file = scratch.path().join(format!("{revision}.db"));
         let at = revision.to_string();
-        let (code, said) = ask(&["backup", "save", file.to_str().unwrap(), "--from", from, "--at", &at]);
-        assert_eq!(code, 0, "{said}");
+        let (code, printed) = ask(&["backup", "save", file.to_str().unwrap(), "--from", from, "--at", &at]);
+        assert_eq!(code, 0, "{printed}");
         let found = kelson::internal::storage::etcd_snapshot::SnapshotReader::open(&file).unwrap().hash_kv(0).unwrap();
         assert_eq!((found.revision, found.hash), (revision, hash));
     }
     let damaged = store.paths().into_iter().rfind(|path| path.contains("/log-")).unwrap();
     store.change(&damaged, |bytes| bytes.truncate(bytes.len() - 1));
-    let (code, said) = ask(&["backup", "verify", "--from", from]);
-    assert!(code == 1 && said.contains(damaged.strip_prefix("bucket/some/prefix/").unwrap()), "{said}");
-    let (code, said) = ask(&["backup", "list", "--from", "ftp://x"]);
-    assert!(code == 1 && said.contains("s3://"), "{said}");
+    let (code, printed) = ask(&["backup", "verify", "--from", from]);
+    assert!(code == 1 && printed.contains(damaged.strip_prefix("bucket/some/prefix/").unwrap()), "{printed}");
+    let (code, printed) = ask(&["backup", "list", "--from", "ftp://x"]);
+    assert!(code == 1 && printed.contains("s3://"), "{printed}");
 }

@@ -9,11 +9,11 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use test_support::authority::Authority;
 use test_support::bucket_server::BucketServer;
 use test_support::member::{Member, initial_cluster};
-use test_support::wait::{PATIENCE, until};
+use test_support::wait::{WAIT_TIMEOUT, until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::kelson_knowing;
+use super::kelson_with_env;
 use crate::helpers::KELSON;
 
 type Variables = Vec<(&'static str, String)>;
@@ -35,7 +35,7 @@ pub async fn back_up(url: &str, environment: &Variables) {
     member.ready().await;
     until("a snapshot", async || member.log().contains("backup written")).await;
     member.stop().await;
-    let (code, text) = kelson_knowing(environment, &["backup", "drill", "--from", url]);
+    let (code, text) = kelson_with_env(environment, &["backup", "drill", "--from", url]);
     assert_eq!(code, 0, "{text}");
 }
 
@@ -74,8 +74,8 @@ async fn redirected_requests_keep_their_body_and_are_signed_again() {
     let (first, second) = (BucketServer::start(1), BucketServer::start(1));
     first.redirect_to(&second.url);
     back_up("s3://b", &s3(&first.url, &[])).await;
-    let original = first.heads().concat();
-    for head in second.heads() {
+    let original = first.request_headers().concat();
+    for head in second.request_headers() {
         let signature = head.lines().find(|line| line.starts_with("authorization: AWS4")).unwrap();
         assert!(!original.contains(signature), "{head}");
     }
@@ -93,8 +93,12 @@ fn proxy_variables_are_honoured() {
         // Plain HTTP needs no CA certificates.
         let environment =
             s3(&store.url, &[(variable, &proxy.url), ("NO_PROXY", excluded), ("SSL_CERT_FILE", "/dev/null")]);
-        let (_, text) = kelson_knowing(&environment, &["backup", "list", "--from", "s3://b"]);
-        assert_eq!([store.heads().is_empty(), !proxy.heads().is_empty()], [is_proxied; 2], "{variable}: {text}");
+        let (_, text) = kelson_with_env(&environment, &["backup", "list", "--from", "s3://b"]);
+        assert_eq!(
+            [store.request_headers().is_empty(), !proxy.request_headers().is_empty()],
+            [is_proxied; 2],
+            "{variable}: {text}"
+        );
     }
 }
 
@@ -138,7 +142,7 @@ async fn a_private_ca_is_trusted_directly_and_through_a_tunnel() {
         (&[("AWS_CA_BUNDLE", &file), ("HTTPS_PROXY", &proxy)], "revision 1 "),
     ];
     for (variables, expected) in cases {
-        let (_, text) = kelson_knowing(&s3(&endpoint, variables), &["backup", "list", "--from", "s3://b"]);
+        let (_, text) = kelson_with_env(&s3(&endpoint, variables), &["backup", "list", "--from", "s3://b"]);
         assert!(text.contains(expected), "{variables:?}: {text}");
     }
     assert!(tunnels.load(Ordering::Relaxed) > 0);
@@ -150,7 +154,7 @@ async fn backups_under_a_percent_encoded_prefix_stay_readable() {
     back_up("s3://b/a~1", &s3(&store.url, &[])).await;
     store.rename("~", "%7E");
     assert!(store.paths().iter().all(|path| path.starts_with("b/a%7E1/")));
-    let (code, text) = kelson_knowing(&s3(&store.url, &[]), &["backup", "drill", "--from", "s3://b/a~1"]);
+    let (code, text) = kelson_with_env(&s3(&store.url, &[]), &["backup", "drill", "--from", "s3://b/a~1"]);
     assert_eq!(code, 0, "{text}");
 }
 
@@ -162,7 +166,7 @@ fn misread_environment_files_are_refused() {
         (("\u{feff}AWS_REGION", "eu"), "AWS_REGION has a byte order mark"),
         (("AWS_SESSION_TOKEN", "\"token\""), "AWS_SESSION_TOKEN is enclosed in quotes"),
     ] {
-        let (code, text) = kelson_knowing(&s3(&store.url, &[variable]), &["backup", "list", "--from", "s3://b"]);
+        let (code, text) = kelson_with_env(&s3(&store.url, &[variable]), &["backup", "list", "--from", "s3://b"]);
         assert!(code == 1 && text.contains(expected), "{text}");
     }
 }
@@ -176,7 +180,7 @@ fn a_byte_order_mark_does_not_hide_a_credentials_file() {
         .map(|name| (name, store.url.clone()));
     let files = ["AWS_SHARED_CREDENTIALS_FILE", "GOOGLE_APPLICATION_CREDENTIALS"].map(|name| (name, path.clone()));
     for (url, expected) in [("s3://b", "profile"), ("gs://b", "byte order mark")] {
-        let (code, text) = kelson_knowing(&[&urls[..], &files].concat(), &["backup", "list", "--from", url]);
+        let (code, text) = kelson_with_env(&[&urls[..], &files].concat(), &["backup", "list", "--from", url]);
         assert!(code == 1 && text.contains(expected), "{text}");
     }
 }
@@ -196,7 +200,7 @@ async fn a_member_gets_its_token_from_the_azure_cli() {
         ("AZURE_STORAGE_ENDPOINT", format!("http://{}", store.local_addr().unwrap())),
     ];
     member.start(&initial_cluster([&member]), "new");
-    let (mut socket, _) = tokio::time::timeout(PATIENCE, store.accept()).await.unwrap().unwrap();
+    let (mut socket, _) = tokio::time::timeout(WAIT_TIMEOUT, store.accept()).await.unwrap().unwrap();
     let mut headers = String::new();
     while !headers.ends_with("\r\n\r\n") {
         headers.push(socket.read_u8().await.unwrap().into());

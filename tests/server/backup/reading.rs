@@ -19,22 +19,25 @@ use kelson::{Config, Server};
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use test_support::bucket_server::{BucketServer, Quirks, Rejection};
-use test_support::wait::{PATIENCE, until};
+use test_support::wait::{WAIT_TIMEOUT, until};
 
 use super::network::{back_up, s3};
-use super::{NEVER_AGAIN, catalogue, kelson, kelson_knowing, kept, live, quick, shutdown, start};
+use super::{
+    LONG_INTERVAL, fast_backups, kelson, kelson_with_env, read_catalog, run_workload_step, shutdown, start,
+    wait_for_backup,
+};
 use crate::helpers::KELSON;
 use crate::helpers::grpc::put;
 
 /// Returns a backup with one base and a segment for each of 13 steps, and its last revision.
 async fn backup() -> (TempDir, i64) {
     let dir = tempfile::tempdir().unwrap();
-    let cluster = start(1, quick(dir.path(), NEVER_AGAIN)).await;
+    let cluster = start(1, fast_backups(dir.path(), LONG_INTERVAL)).await;
     let server = cluster.member(0).server();
-    kept(server, 1).await;
+    wait_for_backup(server, 1).await;
     for step in 0..13 {
-        live(&cluster.member(0).channel(), step).await;
-        kept(server, server.node().store().revision()).await;
+        run_workload_step(&cluster.member(0).channel(), step).await;
+        wait_for_backup(server, server.node().store().revision()).await;
     }
     let revision = server.node().store().revision();
     shutdown(cluster).await;
@@ -110,7 +113,7 @@ fn restore_newest(store: &RetryingStore) -> Result<RestoredState, String> {
 async fn restore_outlasts_errors_and_wrong_responses() {
     let (dir, revision) = backup().await;
     let requests = Mutex::new(Vec::new());
-    let store = faulty_store(dir.path(), PATIENCE, move |name, content| {
+    let store = faulty_store(dir.path(), WAIT_TIMEOUT, move |name, content| {
         let mut requests = requests.lock();
         requests.push(name.to_owned());
         match requests.iter().filter(|requested| *requested == name).count() {
@@ -130,7 +133,7 @@ async fn restore_outlasts_errors_and_wrong_responses() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_lost_object_leads_to_advice_that_loses_data() {
     let (dir, _) = backup().await;
-    let timeline = catalogue(dir.path()).timelines.remove(0);
+    let timeline = read_catalog(dir.path()).timelines.remove(0);
     let segment = &timeline.segments[5].name;
     for failing in [segment, &timeline.bases[0].name] {
         for kind in [ErrorKind::TimedOut, ErrorKind::PermissionDenied, ErrorKind::NotFound] {
@@ -143,7 +146,7 @@ async fn only_a_lost_object_leads_to_advice_that_loses_data() {
             assert!(error.contains("may be intact") && !error.contains("--at"), "{kind}: {error}");
         }
     }
-    let store = faulty_store(dir.path(), PATIENCE, |_, _| Ok(()));
+    let store = faulty_store(dir.path(), WAIT_TIMEOUT, |_, _| Ok(()));
     let catalog = Catalog::read(&store).unwrap();
     std::fs::remove_file(dir.path().join(segment)).unwrap();
     let error = restore_to(&store, &catalog, RestorePoint::Newest).err().unwrap();
@@ -155,7 +158,7 @@ async fn segments_are_requested_once_and_before_they_are_read() {
     let (dir, _) = backup().await;
     let requests = Arc::new(AtomicUsize::new(0));
     let counter = requests.clone();
-    let store = faulty_store(dir.path(), PATIENCE, move |_, _| {
+    let store = faulty_store(dir.path(), WAIT_TIMEOUT, move |_, _| {
         counter.fetch_add(1, Ordering::Relaxed);
         Ok(())
     });
@@ -213,7 +216,7 @@ async fn restore_needs_no_tmpdir_and_can_be_repeated_after_a_kill() {
     };
     bucket.set_quirks(Quirks { fails_reads: true, ..Quirks::default() });
     let mut first = start_until_retry();
-    let (code, text) = kelson_knowing(&environment, &args);
+    let (code, text) = kelson_with_env(&environment, &args);
     assert!(code == 1 && dir.join("member/restoring").exists(), "a running restore keeps its directory: {text}");
     first.kill().unwrap();
     first.wait().unwrap();
@@ -222,22 +225,22 @@ async fn restore_needs_no_tmpdir_and_can_be_repeated_after_a_kill() {
     bucket.set_quirks(Quirks::default());
     let output = second.wait_with_output().unwrap();
     assert!(output.status.success(), "{output:?}");
-    let (code, text) = kelson_knowing(&environment, &args);
+    let (code, text) = kelson_with_env(&environment, &args);
     assert!(code == 1 && text.contains("is not empty"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn time_of_a_revision_is_not_before_its_write() {
     let dir = tempfile::tempdir().unwrap();
-    let cluster = start(1, quick(dir.path(), NEVER_AGAIN)).await;
-    kept(cluster.member(0).server(), 1).await;
+    let cluster = start(1, fast_backups(dir.path(), LONG_INTERVAL)).await;
+    wait_for_backup(cluster.member(0).server(), 1).await;
     tokio::time::sleep(Duration::from_millis(5)).await;
     let before = Clock::system().unix_millis();
     KvClient::new(cluster.member(0).channel()).put(put("key", "value")).await.unwrap();
-    kept(cluster.member(0).server(), 2).await;
+    wait_for_backup(cluster.member(0).server(), 2).await;
     shutdown(cluster).await;
     let store = DirectoryStore::new(dir.path(), DiskReserve::Off);
-    assert!(restore_to(&store, &catalogue(dir.path()), RestorePoint::Revision(2)).unwrap().unix_millis >= before);
+    assert!(restore_to(&store, &read_catalog(dir.path()), RestorePoint::Revision(2)).unwrap().unix_millis >= before);
 }
 
 #[test]
@@ -262,7 +265,7 @@ async fn an_error_page_is_not_taken_for_a_listing() {
     ] {
         bucket.set_quirks(Quirks { error_page, ..Quirks::default() });
         bucket.reject(Some(Rejection { method: "GET", text: "list-type", status, count: 4 }));
-        let (code, text) = kelson_knowing(&environment, &["backup", "list", "--from", "s3://b"]);
+        let (code, text) = kelson_with_env(&environment, &["backup", "list", "--from", "s3://b"]);
         assert!(code == 0 && text.contains("revision 1 "), "{error_page}: {text}");
     }
 }
@@ -286,8 +289,8 @@ async fn restore_warns_if_it_makes_one_member_out_of_several() {
     for (members, flags) in [(1, &["--name=a"][..]), (2, &[])] {
         let scratch = tempfile::tempdir().unwrap();
         let backups = scratch.path().join("backups");
-        let cluster = start(members, quick(&backups, NEVER_AGAIN)).await;
-        super::kept_by_any(&cluster, 1).await;
+        let cluster = start(members, fast_backups(&backups, LONG_INTERVAL)).await;
+        super::wait_for_backup_by_any(&cluster, 1).await;
         shutdown(cluster).await;
         let target = format!("--data-dir={}/new", scratch.path().display());
         let (code, text) =

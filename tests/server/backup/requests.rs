@@ -21,7 +21,7 @@ async fn until_gauge(member: &Member, name: &str, value: f64) {
 }
 
 fn count(store: &BucketServer, method: &str, text: &str) -> usize {
-    store.heads().iter().filter(|head| head.starts_with(method) && head.contains(text)).count()
+    store.request_headers().iter().filter(|head| head.starts_with(method) && head.contains(text)).count()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -42,7 +42,7 @@ async fn a_restart_and_an_outage_neither_upload_nor_download_a_base_again() {
     until_gauge(&member, "healthy", 1.0).await;
     assert_eq!([count(&store, "PUT", "/base-"), count(&store, "GET", "/base-")], [1, 1]);
 
-    // A receipt does not vouch for other content.
+    // A receipt does not cover other content.
     member.stop().await;
     let base = store.paths().into_iter().find(|path| path.contains("/base-")).unwrap();
     store.change(&base, |bytes| bytes.truncate(100));
@@ -74,8 +74,8 @@ async fn a_failed_part_is_sent_again_without_the_others() {
     let scratch = tempfile::tempdir().unwrap();
     let store = BucketServer::start(1);
     let member = start_member(scratch.path(), &store, &[]).await;
-    for number in 0..SENT_IN_PARTS {
-        member.client().put(&format!("/large/{number}"), &"x".repeat(PART_OF_THEM_BYTES)).await;
+    for number in 0..MULTIPART_VALUES {
+        member.client().put(&format!("/large/{number}"), &"x".repeat(MULTIPART_VALUE_BYTES)).await;
     }
     store.reject(Some(Rejection { method: "PUT", text: "partNumber=2", status: "503 Slow Down", count: 5 }));
     store.rename("/base-", "/lost-");

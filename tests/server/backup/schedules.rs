@@ -73,13 +73,13 @@ impl KeyManagementService for Kms {
 }
 
 /// Returns the revision that a member reports as restorable.
-async fn good_revision(member: &Member) -> Option<i64> {
+async fn restorable_revision(member: &Member) -> Option<i64> {
     let revision = metric(member, "kelson_backup_kept_revision").await? as i64;
     (revision > 0 && metric(member, "kelson_backup_healthy").await == Some(1.0)).then_some(revision)
 }
 
-async fn best_revision(members: &[Member]) -> Option<i64> {
-    futures_util::future::join_all(members.iter().map(good_revision)).await.into_iter().flatten().max()
+async fn newest_restorable_revision(members: &[Member]) -> Option<i64> {
+    futures_util::future::join_all(members.iter().map(restorable_revision)).await.into_iter().flatten().max()
 }
 
 async fn change_leader(members: &mut [Member], is_crash: bool) {
@@ -125,7 +125,7 @@ async fn run_schedule(seed: u64) {
             let before = clock.now();
             written.insert(client.put(&format!("key {number}"), &step.to_string()).await.0, before);
             tokio::time::sleep(Duration::from_millis(100)).await;
-            good.extend(best_revision(&members).await);
+            good.extend(newest_restorable_revision(&members).await);
             if number == 4 && random.percent(70) {
                 // A member cannot start without its KMS.
                 change_leader(&mut members, random.percent(30) && !is_down).await;
@@ -142,8 +142,12 @@ async fn run_schedule(seed: u64) {
     // A restart ends the backoffs and the wait for the next poll of the KMS.
     members.iter_mut().for_each(Member::kill);
     members.iter_mut().for_each(Member::restart);
-    until_unchanged(|| store.paths(), "backups are healthy", async || best_revision(&members).await >= Some(last))
-        .await;
+    until_unchanged(
+        || store.paths(),
+        "backups are healthy",
+        async || newest_restorable_revision(&members).await >= Some(last),
+    )
+    .await;
     store.download(scratch.path());
     good.retain(|revision| {
         *revision == last || written.get(revision).is_some_and(|time| (clock.now() - *time).as_secs() < retention)
@@ -183,12 +187,12 @@ async fn health_follows_rotations_and_outages_of_the_kms() {
     let mut member = Member::new(KELSON, scratch.path(), "m").with_flags(&flags);
     keys.has_unknown_version.store(true, Ordering::SeqCst);
     member.start(&initial_cluster([&member]), "new");
-    assert!(member.ended().await.1.contains("expected v2 or v2beta1"));
+    assert!(member.wait_for_exit().await.1.contains("expected v2 or v2beta1"));
     keys.has_unknown_version.store(false, Ordering::SeqCst);
     member.restart();
     member.ready().await;
     let (revision, _) = member.client().put("key", "value").await;
-    until("healthy backups", async || good_revision(&member).await >= Some(revision)).await;
+    until("healthy backups", async || restorable_revision(&member).await >= Some(revision)).await;
 
     keys.current.store(1, Ordering::SeqCst);
     until("a second base backup", async || member.log().matches("backup written").count() > 1).await;
@@ -196,7 +200,7 @@ async fn health_follows_rotations_and_outages_of_the_kms() {
     let (code, text) = kelson(&["backup", "drill", "--from", &from, &kms]);
     assert!(code == 0 && text.contains("matches the backup") && text.contains("not compared"), "{text}");
 
-    until("healthy backups", async || good_revision(&member).await.is_some()).await;
+    until("healthy backups", async || restorable_revision(&member).await.is_some()).await;
     let kms_available = async || metric(&member, "kelson_encryption_kms_available").await;
     until("an available KMS", async || kms_available().await == Some(1.0)).await;
     keys.is_down.store(true, Ordering::SeqCst);

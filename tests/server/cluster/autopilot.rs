@@ -11,10 +11,10 @@ use kelson::proto::etcdserverpb::kv_client::KvClient;
 use kelson::proto::peer::JoinRequest;
 use kelson::{Config, Server};
 use test_support::port::free_url;
-use test_support::wait::{PATIENCE, until};
+use test_support::wait::{WAIT_TIMEOUT, until};
 use tonic::Request;
 
-use crate::helpers::embedded_cluster::{channel, configs, id, leader_at, shutdown, start};
+use crate::helpers::embedded_cluster::{channel, configs, id, leader_index, shutdown, start};
 use crate::helpers::grpc::{put, range};
 
 fn role(observer: &Server, id: u64) -> Option<Role> {
@@ -58,11 +58,11 @@ async fn spare_replaces_a_dead_leader_which_returns_as_the_spare() {
     let mut servers = start(configs.clone()).await;
     KvClient::new(channel(&servers[0]).await).put(put("key", "value")).await.unwrap();
     servers[0].node().change_membership(Change::Add { peer_urls: peer_urls(&spare), is_learner: true }).await.unwrap();
-    servers.extend(tokio::time::timeout(PATIENCE, start(vec![spare])).await.unwrap());
+    servers.extend(tokio::time::timeout(WAIT_TIMEOUT, start(vec![spare])).await.unwrap());
     let spare_id = id(&servers[3]);
     until("all see the spare", async || servers.iter().all(|server| role(server, spare_id) == Some(Role::Spare))).await;
 
-    let leader = leader_at(&servers).await;
+    let leader = leader_index(&servers).await;
     let dead_id = id(&servers[leader]);
     servers.remove(leader).kill();
     until("the dead voter is removed", async || servers.iter().all(|server| role(server, dead_id).is_none())).await;
@@ -78,7 +78,7 @@ async fn spare_replaces_a_dead_leader_which_returns_as_the_spare() {
 
     let mut returned = Config { data_dir: Some(directory.path().join("returned")), ..configs.remove(leader) };
     returned.autopilot_mut().self_heal = true;
-    servers.extend(tokio::time::timeout(PATIENCE, start(vec![returned])).await.unwrap());
+    servers.extend(tokio::time::timeout(WAIT_TIMEOUT, start(vec![returned])).await.unwrap());
     let new_id = id(&servers[3]);
     assert_ne!(new_id, dead_id);
     until("it is the spare", async || role(&servers[0], new_id) == Some(Role::Spare)).await;
@@ -107,7 +107,7 @@ async fn member_that_no_peer_has_reached_learns_of_its_removal() {
     until("it has an ID and listens", async || tokio::net::TcpStream::connect(address).await.is_ok()).await;
 
     servers[0].node().change_membership(Change::Remove(added.id)).await.unwrap();
-    let error = tokio::time::timeout(PATIENCE, starting).await.unwrap().unwrap().map(drop).unwrap_err();
+    let error = tokio::time::timeout(WAIT_TIMEOUT, starting).await.unwrap().unwrap().map(drop).unwrap_err();
     assert!(error.to_string().contains("permanently removed"), "{error}");
     shutdown(servers).await;
 }
@@ -132,7 +132,7 @@ async fn preferred_member_takes_over_without_a_failed_call() {
         }
         failures
     });
-    let failures = tokio::time::timeout(PATIENCE, futures_util::future::join_all(clients)).await.unwrap().concat();
+    let failures = tokio::time::timeout(WAIT_TIMEOUT, futures_util::future::join_all(clients)).await.unwrap().concat();
     // On an overloaded machine, an ordinary election may fail calls or elect the preferred member.
     if servers.iter().all(|server| server.node().meter().metrics.server.leader_timeouts.get() == 0) {
         assert!(failures.is_empty(), "{failures:?}");
@@ -145,7 +145,7 @@ async fn preferred_member_takes_over_without_a_failed_call() {
 async fn join_with_the_url_of_a_running_member_changes_nothing() {
     let configs = configs(2);
     let servers = start(configs.clone()).await;
-    let (node, follower) = (servers[0].node(), 1 - leader_at(&servers).await);
+    let (node, follower) = (servers[0].node(), 1 - leader_index(&servers).await);
     let before = node.member_ids();
     let request = JoinRequest { peer_urls: peer_urls(&configs[follower]), token: 7, ..JoinRequest::default() };
     until("the leader has called back", async || {

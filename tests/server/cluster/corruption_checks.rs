@@ -15,7 +15,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use crate::helpers::embedded_cluster::*;
-use crate::helpers::grpc::{delete, put, put_op, range, refusal, refused, then};
+use crate::helpers::grpc::{delete, error_of, grpc_error, put, put_op, range, unconditional_txn};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -26,7 +26,7 @@ fn gates(text: &str) -> FeatureGates {
 }
 
 /// Modifies one member's state directly, bypassing Raft.
-fn plant(server: &Server) {
+fn diverge(server: &Server) {
     let (applied, _) = server.node().store().apply(&Command::Put(put("planted", "here only")));
     applied.response.unwrap();
 }
@@ -39,36 +39,36 @@ async fn write(server: &Server, key: &str) -> i64 {
     kv(server).await.put(put(key, "v")).await.unwrap().into_inner().header.unwrap().revision
 }
 
-async fn alarmed(server: &Server, member_id: u64) {
+async fn wait_for_alarm(server: &Server, member_id: u64) {
     let expected = [pb::AlarmMember { member_id, alarm: pb::AlarmType::Corrupt.into() }];
     until("the alarm", async || server.node().store().alarms() == expected).await;
 }
 
-async fn is_stopped(server: &Server) {
-    let corrupt = refused(Code::DataLoss, "etcdserver: corrupt cluster");
+async fn assert_rejects_writes(server: &Server) {
+    let corrupt = grpc_error(Code::DataLoss, "etcdserver: corrupt cluster");
     let mut kv = kv(server).await;
-    assert_eq!(refusal(kv.put(put("k", "v")).await), corrupt);
-    assert_eq!(refusal(kv.delete_range(delete("k", "")).await), corrupt);
-    assert_eq!(refusal(kv.txn(then(vec![put_op("k", "v")])).await), corrupt);
+    assert_eq!(error_of(kv.put(put("k", "v")).await), corrupt);
+    assert_eq!(error_of(kv.delete_range(delete("k", "")).await), corrupt);
+    assert_eq!(error_of(kv.txn(unconditional_txn(vec![put_op("k", "v")])).await), corrupt);
     kv.range(range("a", "z")).await.unwrap();
 }
 
-fn checked(configs: Vec<Config>) -> Vec<Config> {
+fn with_periodic_check(configs: Vec<Config>) -> Vec<Config> {
     configs.into_iter().map(|config| Config { corrupt_check_time: CHECK_INTERVAL, ..config }).collect()
 }
 
 #[tokio::test]
 async fn diverged_follower_raises_alarm_and_blocks_writes() {
-    let servers = start(checked(configs(3))).await;
-    let leader = leader_at(&servers).await;
+    let servers = start(with_periodic_check(configs(3))).await;
+    let leader = leader_index(&servers).await;
     let follower = (leader + 1) % 3;
     for key in ["a", "b", "c"] {
         write(&servers[leader], key).await;
     }
-    plant(&servers[follower]);
-    alarmed(&servers[leader], id(&servers[follower])).await;
+    diverge(&servers[follower]);
+    wait_for_alarm(&servers[leader], id(&servers[follower])).await;
     for server in &servers {
-        is_stopped(server).await;
+        assert_rejects_writes(server).await;
     }
     let mut maintenance = MaintenanceClient::new(channel(&servers[leader]).await);
     let status = maintenance.status(pb::StatusRequest {}).await.unwrap().into_inner();
@@ -78,24 +78,24 @@ async fn diverged_follower_raises_alarm_and_blocks_writes() {
 
 #[tokio::test]
 async fn diverged_leader_is_identified_by_majority() {
-    let servers = start(checked(configs(3))).await;
-    let leader = leader_at(&servers).await;
-    plant(&servers[leader]);
+    let servers = start(with_periodic_check(configs(3))).await;
+    let leader = leader_index(&servers).await;
+    diverge(&servers[leader]);
     // From here on, the leader assigns different revisions to the same writes.
     write(&servers[leader], "a").await;
-    alarmed(&servers[leader], id(&servers[leader])).await;
-    is_stopped(&servers[(leader + 1) % 3]).await;
+    wait_for_alarm(&servers[leader], id(&servers[leader])).await;
+    assert_rejects_writes(&servers[(leader + 1) % 3]).await;
     shutdown(servers).await;
 }
 
 #[tokio::test]
 async fn divergence_without_majority_raises_cluster_wide_alarm() {
-    let servers = start(checked(configs(2))).await;
-    let leader = leader_at(&servers).await;
-    plant(&servers[leader]);
+    let servers = start(with_periodic_check(configs(2))).await;
+    let leader = leader_index(&servers).await;
+    diverge(&servers[leader]);
     write(&servers[leader], "a").await;
-    alarmed(&servers[leader], 0).await;
-    is_stopped(&servers[leader]).await;
+    wait_for_alarm(&servers[leader], 0).await;
+    assert_rejects_writes(&servers[leader]).await;
     shutdown(servers).await;
 }
 
@@ -107,7 +107,7 @@ async fn compact_hash_check_detects_divergence() {
         ..config
     };
     let servers = start(configs(3).into_iter().map(with_gate).collect()).await;
-    let leader = leader_at(&servers).await;
+    let leader = leader_index(&servers).await;
     let follower = (leader + 2) % 3;
     let revision = write(&servers[leader], "a").await;
     let compact = async |revision| {
@@ -116,12 +116,12 @@ async fn compact_hash_check_detects_divergence() {
     };
     compact(revision).await;
     until("the others have it", async || servers[follower].node().store().revision() == revision).await;
-    plant(&servers[follower]);
+    diverge(&servers[follower]);
     let revision = write(&servers[leader], "b").await;
     assert!(servers[leader].node().store().alarms().is_empty());
     compact(revision).await;
-    alarmed(&servers[leader], id(&servers[follower])).await;
-    is_stopped(&servers[follower]).await;
+    wait_for_alarm(&servers[leader], id(&servers[follower])).await;
+    assert_rejects_writes(&servers[follower]).await;
     shutdown(servers).await;
 }
 
@@ -145,7 +145,7 @@ async fn initial_corrupt_check_stops_diverged_member() {
     assert_eq!(healthy.node().store().revision(), revision, "it serves what the others have");
 
     let member = id(&healthy);
-    plant(&healthy);
+    diverge(&healthy);
     write(&healthy, "after").await;
     healthy.shutdown().await;
     write(&servers[0], "c").await;

@@ -18,16 +18,16 @@ use kelson::proto::{Put, Record};
 use kelson::{Config, Server};
 use test_support::member::{Member, initial_cluster, start_all};
 use test_support::port::free_url;
-use test_support::wait::{PATIENCE, until};
+use test_support::wait::{WAIT_TIMEOUT, until};
 
 use crate::helpers::KELSON;
-use crate::helpers::clients::{Client, Connect, assert_same};
+use crate::helpers::clients::{Client, Connect, assert_replicated};
 use crate::helpers::processes::{leader, start_three};
 use crate::storage::data_files::manifest_index;
 
 const ROLLED_BACK: &str = "was rolled back";
 const OTHER_SNAPSHOT: &str = "was not restored from the same snapshot";
-const SERVES: &str = "ready to serve client requests";
+const READY: &str = "ready to serve client requests";
 
 /// Copies the data directory of a stopped member.
 fn copy_of(data: &Path) -> PathBuf {
@@ -36,7 +36,7 @@ fn copy_of(data: &Path) -> PathBuf {
     copy
 }
 
-fn put_back(copy: &Path, data: &Path) {
+fn restore_copy(copy: &Path, data: &Path) {
     std::fs::remove_dir_all(data).unwrap();
     std::fs::rename(copy, data).unwrap();
 }
@@ -62,7 +62,7 @@ async fn with_a_rolled_back_follower(root: &Path) -> (Vec<Member>, BTreeMap<Stri
     members[2].kill();
     let keys = write_keys(&members[0].client(), 20).await;
     members[1].kill();
-    put_back(&copy, &members[1].data);
+    restore_copy(&copy, &members[1].data);
     (members, keys)
 }
 
@@ -71,9 +71,9 @@ async fn a_rolled_back_follower_exits_and_stays_out_until_it_is_resynced() {
     let root = tempfile::tempdir().unwrap();
     let (mut members, keys) = with_a_rolled_back_follower(root.path()).await;
     members[1].restart();
-    let (code, log) = members[1].ended().await;
+    let (code, log) = members[1].wait_for_exit().await;
     assert!(code == Some(1) && log.contains(ROLLED_BACK) && log.contains("--resync-from-peers"), "{log}");
-    assert!(!log.contains(SERVES), "{log}");
+    assert!(!log.contains(READY), "{log}");
 
     // Together with the third member it would form a quorum that lacks the keys, and no running
     // member could detect the rollback.
@@ -81,7 +81,7 @@ async fn a_rolled_back_follower_exits_and_stays_out_until_it_is_resynced() {
     members[2].restart();
     for _ in 0..2 {
         members[1].restart();
-        let (code, log) = members[1].ended().await;
+        let (code, log) = members[1].wait_for_exit().await;
         assert!(code == Some(1) && log.contains(ROLLED_BACK) && !log.contains("serving peer traffic"), "{log}");
     }
 
@@ -91,7 +91,7 @@ async fn a_rolled_back_follower_exits_and_stays_out_until_it_is_resynced() {
     members[1].environment.push(("KELSON_RESYNC_FROM_PEERS", "true".to_owned()));
     members[1].restart();
     members[1].ready().await;
-    assert_same(&members, &keys).await;
+    assert_replicated(&members, &keys).await;
 
     members[1].stop().await;
     members[1].environment.clear();
@@ -110,11 +110,11 @@ async fn a_rollback_is_repaired_in_the_start_that_detects_it_if_the_flag_is_set(
     members[1].ready().await;
     assert!(members[1].log().contains(ROLLED_BACK), "{}", members[1].log());
     assert!(members[0].log().contains("has lost log entries or votes"), "{}", members[0].log());
-    assert_same(&members, &keys).await;
+    assert_replicated(&members, &keys).await;
 }
 
 /// Starts members in this process, where their Raft state can be read. The leader comes first.
-async fn embedded(root: &Path, count: usize, election_timeout_ms: u64) -> (Vec<Config>, Vec<Server>) {
+async fn start_embedded(root: &Path, count: usize, election_timeout_ms: u64) -> (Vec<Config>, Vec<Server>) {
     let urls: BTreeMap<String, Vec<Url>> =
         (0..count).map(|n| (format!("m{n}"), vec![Url::parse(&free_url()).unwrap()])).collect();
     let config = |(name, own): (&String, &Vec<Url>)| Config {
@@ -137,7 +137,7 @@ async fn embedded(root: &Path, count: usize, election_timeout_ms: u64) -> (Vec<C
 }
 
 async fn assert_start_detects_rollback(config: &Config) {
-    let started = tokio::time::timeout(PATIENCE, Server::start(config.clone())).await.expect("the start ends");
+    let started = tokio::time::timeout(WAIT_TIMEOUT, Server::start(config.clone())).await.expect("the start ends");
     let error = started.err().expect("the start is refused").to_string();
     assert!(error.contains(ROLLED_BACK), "{error}");
 }
@@ -147,7 +147,7 @@ async fn assert_start_detects_rollback(config: &Config) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_former_leader_that_returns_rolled_back_learns_it_from_a_follower() {
     let root = tempfile::tempdir().unwrap();
-    let (configs, mut servers) = embedded(root.path(), 3, 1000).await;
+    let (configs, mut servers) = start_embedded(root.path(), 3, 1000).await;
     // An older copy of every member, because any of them may lead after the restart.
     servers.drain(..).for_each(Server::kill);
     let copies: Vec<_> = configs.iter().map(|config| copy_of(config.data_dir.as_ref().unwrap())).collect();
@@ -162,7 +162,7 @@ async fn a_former_leader_that_returns_rolled_back_learns_it_from_a_follower() {
     until("a follower knows the leader's position", is_known).await;
     servers.remove(1).kill();
     former.kill();
-    put_back(&copies[led], configs[led].data_dir.as_ref().unwrap());
+    restore_copy(&copies[led], configs[led].data_dir.as_ref().unwrap());
     assert_start_detects_rollback(&configs[led]).await;
 }
 
@@ -170,7 +170,7 @@ async fn a_former_leader_that_returns_rolled_back_learns_it_from_a_follower() {
 async fn a_leader_steps_down_rather_than_count_a_lost_acknowledgement() {
     let root = tempfile::tempdir().unwrap();
     // The leader accepts writes for an election timeout after it has lost its quorum of three.
-    let (configs, mut servers) = embedded(root.path(), 4, 30_000).await;
+    let (configs, mut servers) = start_embedded(root.path(), 4, 30_000).await;
     let data = configs[3].data_dir.clone().unwrap();
     servers.remove(3).shutdown().await;
     let copy = copy_of(&data);
@@ -182,7 +182,7 @@ async fn a_leader_steps_down_rather_than_count_a_lost_acknowledgement() {
     let acknowledged = || node.peers().acks().get(id).matching.map_or(0, |last| last.index);
     until("two of four have the write", async || acknowledged() > before.committed_index).await;
     follower.kill();
-    put_back(&copy, &data);
+    restore_copy(&copy, &data);
     assert_start_detects_rollback(&configs[3]).await;
     until("the leader has left its term", async || node.status().term > before.term).await;
     assert_eq!(node.status().committed_index, before.committed_index);
@@ -240,8 +240,8 @@ async fn a_member_restored_to_other_data_exits_and_the_rest_serve() {
     let other_value = snapshot(root.path(), "other", 9);
     for (file, flags) in [(&other_value, &[][..]), (&file, &["--bump-revision", "100", "--mark-compacted"])] {
         start_restored(&mut members[2], &cluster, file, flags);
-        let (code, log) = members[2].ended().await;
-        assert!(code == Some(1) && log.contains(OTHER_SNAPSHOT) && !log.contains(SERVES), "{flags:?}: {log}");
+        let (code, log) = members[2].wait_for_exit().await;
+        assert!(code == Some(1) && log.contains(OTHER_SNAPSHOT) && !log.contains(READY), "{flags:?}: {log}");
     }
     // The same data at another Raft index, as another member's snapshot or another tool gives it.
     start_restored(&mut members[2], &cluster, &snapshot(root.path(), "same", 700), &[]);
@@ -249,7 +249,7 @@ async fn a_member_restored_to_other_data_exits_and_the_rest_serve() {
         member.ready().await;
     }
     let expected = [("k", "same"), ("after", "restore")].map(|(key, value)| (key.to_owned(), value.to_owned()));
-    assert_same(&members, &expected.into()).await;
+    assert_replicated(&members, &expected.into()).await;
 
     // A member without an origin, such as one that joined later, adopts the leader's.
     let origin = members[2].data.join("member/origin");
@@ -273,7 +273,7 @@ async fn members_restored_from_three_snapshots_never_form_a_cluster() {
     let logs = || members.iter().map(Member::log);
     until("each names the cause", async || logs().all(|log| log.contains(OTHER_SNAPSHOT))).await;
     until("one sees that no quorum is left", async || logs().any(|log| log.contains("has no quorum without"))).await;
-    assert!(logs().all(|log| !log.contains(SERVES) && !log.contains("elected leader")));
+    assert!(logs().all(|log| !log.contains(READY) && !log.contains("elected leader")));
 }
 
 #[tokio::test]
@@ -318,5 +318,5 @@ async fn a_fetched_snapshot_replaces_an_uncommitted_tail_of_an_older_term() {
     members[2].restart();
     members[2].ready().await;
     assert!(members[2].log().contains("dropping uncommitted log entries"), "{}", members[2].log());
-    assert_same(&members, &keys).await;
+    assert_replicated(&members, &keys).await;
 }

@@ -67,7 +67,7 @@ async fn a_join_resumes_from_the_record_alone_unless_it_is_corrupt() {
     std::fs::create_dir_all(learner.data.join("member")).unwrap();
     std::fs::write(learner.data.join(RECORD), &record[..20]).unwrap();
     learner.start("", "");
-    let (code, log) = learner.ended().await;
+    let (code, log) = learner.wait_for_exit().await;
     assert!(code == Some(1) && log.contains("cannot resume this member's first start"), "{log}");
 
     std::fs::write(learner.data.join(RECORD), record).unwrap();
@@ -200,7 +200,7 @@ async fn a_member_without_data_says_that_its_peer_runs_etcd() {
     let exiting = [start("joining", &[], "existing"), start("importing", &["--migrate-from-etcd".to_owned()], "new")];
     let waiting = [start("new", &[], "new"), start("healing", &["--self-heal".to_owned()], "existing")];
     for mut member in exiting {
-        let (code, log) = member.ended().await;
+        let (code, log) = member.wait_for_exit().await;
         assert!(code == Some(1) && log.contains(&format!("peer {etcd} runs etcd")), "{log}");
         assert!(!member.data.exists());
     }

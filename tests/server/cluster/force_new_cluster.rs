@@ -58,7 +58,7 @@ async fn force_new_cluster_keeps_data_and_accepts_new_members() {
     assert_eq!(after.kvs, before.kvs);
     let header = after.header.unwrap();
     assert_eq!((header.cluster_id, header.member_id, header.revision), (ids.cluster_id, ids.member_id, ids.revision));
-    assert!(header.raft_term > ids.raft_term, "a new term, so that whoever comes back is behind");
+    assert!(header.raft_term > ids.raft_term, "a new term, so that a returning member is behind");
     let members = alone.cluster().member_list(pb::MemberListRequest { linearizable: true }).await.unwrap().into_inner();
     assert_eq!(members.members.len(), 1);
     alone.put("after", "the disaster").await;

@@ -10,19 +10,19 @@ use kelson::proto::etcdserverpb as pb;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use rustix::process::Signal;
 use test_support::authority::{Authority, Leaf};
-use test_support::etcd::tool;
+use test_support::etcd::etcd_tool;
 use test_support::member::{Member, initial_cluster, start_all};
 use test_support::namespaces::Network;
 use test_support::route::Route;
 use test_support::skip;
-use test_support::wait::{PATIENCE, until};
+use test_support::wait::{WAIT_TIMEOUT, until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::{Code, Status};
 
 use crate::helpers::KELSON;
-use crate::helpers::clients::{Client, Connect, Renewing, Writer, ask_peer, assert_same};
-use crate::helpers::grpc::{self, refusal, refused};
+use crate::helpers::clients::{Client, Connect, ReconnectingWriter, Writer, assert_replicated, members_from_peer_port};
+use crate::helpers::grpc::{self, error_of, grpc_error};
 use crate::helpers::processes::{leader, start_three};
 
 fn first_eight_bytes(bytes: &[u8]) -> u64 {
@@ -35,15 +35,15 @@ async fn static_bootstrap_yields_same_ids_as_etcd() {
     let members = start_three(directory.path()).await;
     let client = Client::of(&members);
     let mut acknowledged = BTreeMap::new();
-    for (place, member) in members.iter().enumerate() {
-        let (key, value) = (format!("from-{}", member.name), place.to_string());
-        client.kv(place).put(grpc::put(&key, &value)).await.unwrap();
+    for (index, member) in members.iter().enumerate() {
+        let (key, value) = (format!("from-{}", member.name), index.to_string());
+        client.kv(index).put(grpc::put(&key, &value)).await.unwrap();
         acknowledged.insert(key, value);
         for reader in 0..members.len() {
             assert_eq!(client.all(reader).await.unwrap().0, acknowledged);
         }
     }
-    assert_same(&members, &acknowledged).await;
+    assert_replicated(&members, &acknowledged).await;
 
     let ids: Vec<_> =
         members.iter().map(|member| first_eight_bytes(format!("{}etcd-cluster", member.peer_url).as_bytes())).collect();
@@ -52,10 +52,10 @@ async fn static_bootstrap_yields_same_ids_as_etcd() {
     let cluster_id = first_eight_bytes(&sorted.iter().flat_map(|id| id.to_be_bytes()).collect::<Vec<_>>());
     let listed = client.members().await.unwrap();
     assert_eq!(listed.iter().map(|member| member.id).collect::<Vec<_>>(), sorted);
-    for (place, member) in members.iter().enumerate() {
-        let header = client.status(place).await.unwrap().header.unwrap();
-        assert_eq!((header.member_id, header.cluster_id), (ids[place], cluster_id), "{}", member.name);
-        let listed = listed.iter().find(|listed| listed.id == ids[place]).unwrap();
+    for (index, member) in members.iter().enumerate() {
+        let header = client.status(index).await.unwrap().header.unwrap();
+        assert_eq!((header.member_id, header.cluster_id), (ids[index], cluster_id), "{}", member.name);
+        let listed = listed.iter().find(|listed| listed.id == ids[index]).unwrap();
         assert_eq!((&listed.name, listed.is_learner), (&member.name, false));
         assert_eq!(listed.peer_ur_ls, std::slice::from_ref(&member.peer_url));
         assert_eq!(listed.client_ur_ls, std::slice::from_ref(&member.client_url));
@@ -63,10 +63,10 @@ async fn static_bootstrap_yields_same_ids_as_etcd() {
 }
 
 /// Waits until the member logs `logged`, then sends SIGTERM and asserts a clean exit.
-async fn stops_after(member: &mut Member, logged: &str) {
+async fn stop_after_log(member: &mut Member, logged: &str) {
     until(logged, async || member.log().contains(logged)).await;
     member.signal(Signal::TERM);
-    let (code, log) = member.ended().await;
+    let (code, log) = member.wait_for_exit().await;
     assert_eq!(code, Some(0), "{log}");
 }
 
@@ -77,9 +77,9 @@ async fn leaderless_member_exits_cleanly_on_sigterm() {
     let [mut a, mut b, mut c] = ["a", "b", "c"].map(|name| Member::new(KELSON, directory.path(), name));
     let cluster = initial_cluster([&a, &b, &c]);
     a.start(&cluster, "new");
-    stops_after(&mut a, "serving peer traffic").await;
+    stop_after_log(&mut a, "serving peer traffic").await;
     c.start(&cluster, "existing");
-    stops_after(&mut c, "cannot join yet").await;
+    stop_after_log(&mut c, "cannot join yet").await;
 
     a.restart();
     b.start(&cluster, "new");
@@ -89,10 +89,10 @@ async fn leaderless_member_exits_cleanly_on_sigterm() {
     b.kill();
     let client = a.client();
     let put = tokio::spawn(async move { client.kv(0).put(grpc::put("k", "v")).await });
-    stops_after(&mut a, serves).await;
+    stop_after_log(&mut a, serves).await;
     put.await.unwrap().unwrap_err();
     b.restart();
-    stops_after(&mut b, "serving peer traffic").await;
+    stop_after_log(&mut b, "serving peer traffic").await;
 }
 
 #[tokio::test]
@@ -112,11 +112,11 @@ async fn stalled_bootstrap_logs_missing_peers_and_suspect_flags() {
 /// Retries a membership change while it fails with "unhealthy cluster", which means that the
 /// members have not been connected for long enough.
 async fn when_healthy<T>(mut change: impl AsyncFnMut() -> Result<T, Status>) -> Result<T, Status> {
-    let patience = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;
     loop {
         match change().await {
             Err(status)
-                if status.message() == "etcdserver: unhealthy cluster" && tokio::time::Instant::now() < patience =>
+                if status.message() == "etcdserver: unhealthy cluster" && tokio::time::Instant::now() < deadline =>
             {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -136,7 +136,7 @@ async fn remove(client: &Client, id: u64) -> Result<(), Status> {
 }
 
 /// Waits until member `id` has published its name.
-async fn named(client: &Client, id: u64) {
+async fn wait_for_name(client: &Client, id: u64) {
     until("the new member's name in the list", || async {
         let listed = client.members().await.unwrap_or_default();
         listed.iter().any(|member| member.id == id && !member.name.is_empty())
@@ -145,25 +145,25 @@ async fn named(client: &Client, id: u64) {
 }
 
 /// Adds a voter to a cluster and starts it.
-async fn grow(members: &mut Vec<Member>, root: &Path, name: &str) {
+async fn add_voter(members: &mut Vec<Member>, root: &Path, name: &str) {
     let mut new = Member::new(KELSON, root, name);
     let client = members[0].client();
     let id = add(&client, &new, false).await.unwrap().id;
     new.start(&initial_cluster(members.iter().chain([&new])), "existing");
-    named(&client, id).await;
+    wait_for_name(&client, id).await;
     new.ready().await;
     assert_eq!(new.client().status(0).await.unwrap().header.unwrap().member_id, id);
     members.push(new);
 }
 
 /// Removes a member and asserts that its process exits, both now and after a restart.
-async fn shrink(members: &mut Vec<Member>, place: usize) {
-    let mut leaving = members.remove(place);
+async fn remove_voter(members: &mut Vec<Member>, index: usize) {
+    let mut leaving = members.remove(index);
     let id = leaving.client().status(0).await.unwrap().header.unwrap().member_id;
     remove(&members[0].client(), id).await.unwrap();
     for _ in ["when it is removed", "when it is started again"] {
-        let (code, log) = leaving.ended().await;
-        assert_eq!(code, Some(0), "whoever starts members again when they fail is to leave it alone: {log}");
+        let (code, log) = leaving.wait_for_exit().await;
+        assert_eq!(code, Some(0), "a supervisor must not restart it: {log}");
         assert!(log.contains(
             "\"msg\":\"server error\",\"error\":\"the member has been permanently removed from the cluster\"}"
         ));
@@ -184,22 +184,22 @@ async fn cluster_grows_to_five_and_shrinks_to_one_under_load() {
     let mut written = Vec::new();
     for name in ["b", "c", "d", "e"] {
         let writer = Writer::start(Client::of(&members), &format!("with-{name}/"));
-        grow(&mut members, root, name).await;
-        writer.writes(20).await;
+        add_voter(&mut members, root, name).await;
+        writer.wait_for_writes(20).await;
         written.push(writer.stop().await);
     }
     let mut acknowledged: BTreeMap<_, _> = written.into_iter().flat_map(|written| written.acknowledged).collect();
-    assert_same(&members, &acknowledged).await;
+    assert_replicated(&members, &acknowledged).await;
 
     while members.len() > 1 {
         // Alternate between removing the leader and the newest member.
-        let place = if members.len() % 2 == 1 { leader(&members).await } else { members.len() - 1 };
+        let index = if members.len() % 2 == 1 { leader(&members).await } else { members.len() - 1 };
         let writer = Writer::start(Client::of(&members), &format!("of-{}/", members.len()));
-        shrink(&mut members, place).await;
-        writer.writes(20).await;
+        remove_voter(&mut members, index).await;
+        writer.wait_for_writes(20).await;
         acknowledged.extend(writer.stop().await.acknowledged);
     }
-    assert_same(&members, &acknowledged).await;
+    assert_replicated(&members, &acknowledged).await;
     let listed = members[0].client().members().await.unwrap();
     assert_eq!(listed.iter().map(|member| &member.name).collect::<Vec<_>>(), [&members[0].name]);
 }
@@ -250,9 +250,9 @@ async fn follower_behind_purged_log_receives_snapshot() {
     members[away].restart();
     members[away].ready().await;
     let writer = Writer::start(Client::of(&members), "meanwhile/");
-    writer.writes(20).await;
+    writer.wait_for_writes(20).await;
     acknowledged.extend(writer.stop().await.acknowledged);
-    assert_same(&members, &acknowledged).await;
+    assert_replicated(&members, &acknowledged).await;
     let (mut sent, mut received) = (0.0, 0.0);
     for sender in members.iter().filter(|member| member.name != members[away].name) {
         let from = sender.client().status(0).await.unwrap().header.unwrap().member_id;
@@ -279,20 +279,22 @@ async fn learner_is_promoted_once_caught_up() {
     let mut learner = Member::new(KELSON, root, "b");
     let id = add(&client, &learner, true).await.unwrap().id;
     let promote = async || client.cluster().member_promote(pb::MemberPromoteRequest { id }).await;
-    let not_ready =
-        refused(Code::FailedPrecondition, "etcdserver: can only promote a learner member which is in sync with leader");
-    assert_eq!(refusal(promote().await), not_ready, "it does not even run");
-    let too_many = refused(Code::FailedPrecondition, "etcdserver: too many learner members in cluster");
-    assert_eq!(refusal(add(&client, &Member::new(KELSON, root, "c"), true).await), too_many);
+    let not_ready = grpc_error(
+        Code::FailedPrecondition,
+        "etcdserver: can only promote a learner member which is in sync with leader",
+    );
+    assert_eq!(error_of(promote().await), not_ready, "it does not even run");
+    let too_many = grpc_error(Code::FailedPrecondition, "etcdserver: too many learner members in cluster");
+    assert_eq!(error_of(add(&client, &Member::new(KELSON, root, "c"), true).await), too_many);
 
     learner.start(&initial_cluster([&members[0], &learner]), "existing");
     learner.ready().await;
-    let unsupported = refused(Code::FailedPrecondition, "etcdserver: rpc not supported for learner");
+    let unsupported = grpc_error(Code::FailedPrecondition, "etcdserver: rpc not supported for learner");
     let at_learner = learner.client();
     assert!(at_learner.status(0).await.unwrap().is_learner);
-    assert_eq!(refusal(at_learner.get(0, "before/1").await), unsupported);
-    assert_eq!(refusal(at_learner.kv(0).put(grpc::put("x", "y")).await), unsupported);
-    assert_eq!(refusal(at_learner.members().await), unsupported);
+    assert_eq!(error_of(at_learner.get(0, "before/1").await), unsupported);
+    assert_eq!(error_of(at_learner.kv(0).put(grpc::put("x", "y")).await), unsupported);
+    assert_eq!(error_of(at_learner.members().await), unsupported);
     let serializable = pb::RangeRequest { serializable: true, ..grpc::range("before/1", "") };
     assert_eq!(at_learner.kv(0).range(serializable).await.unwrap().into_inner().kvs.len(), 1);
 
@@ -306,12 +308,12 @@ async fn learner_is_promoted_once_caught_up() {
         }
     })
     .await;
-    let voter = refused(Code::FailedPrecondition, "etcdserver: can only promote a learner member");
-    assert_eq!(refusal(promote().await), voter);
+    let voter = grpc_error(Code::FailedPrecondition, "etcdserver: can only promote a learner member");
+    assert_eq!(error_of(promote().await), voter);
     until("the member hears that it votes", || async { !at_learner.status(0).await.unwrap().is_learner }).await;
     at_learner.put("after", "v").await;
     members.push(learner);
-    assert_same(&members, &[("after".to_owned(), "v".to_owned())].into()).await;
+    assert_replicated(&members, &[("after".to_owned(), "v".to_owned())].into()).await;
 }
 
 #[tokio::test]
@@ -322,11 +324,11 @@ async fn rolling_restart_only_causes_client_retries() {
     // Stop the leader first, so that it transfers leadership. The others may be leader by the time
     // they stop.
     let first = leader(&members).await;
-    for place in [first, (first + 1) % 3, (first + 2) % 3] {
-        writers[0].writes(50).await;
-        members[place].stop().await;
-        if place == first {
-            let log = members[place].log();
+    for index in [first, (first + 1) % 3, (first + 2) % 3] {
+        writers[0].wait_for_writes(50).await;
+        members[index].stop().await;
+        if index == first {
+            let log = members[index].log();
             // The transfer may be missing if the leader had already changed or a slow disk used up
             // the shutdown timeout.
             let excuses = ["leadership transfer failed", "graceful shutdown timed out"];
@@ -334,15 +336,15 @@ async fn rolling_restart_only_causes_client_retries() {
             let is_excused = was_followed || excuses.iter().any(|text| log.contains(text));
             assert!(is_excused || log.contains("leadership transferred"), "{log}");
         }
-        writers[0].writes(50).await;
-        members[place].restart();
-        members[place].ready().await;
+        writers[0].wait_for_writes(50).await;
+        members[index].restart();
+        members[index].ready().await;
     }
     for writer in writers {
-        writer.writes(50).await;
+        writer.wait_for_writes(50).await;
         let written = writer.stop().await;
         assert!(written.attempts_max <= members.len(), "{} attempts", written.attempts_max);
-        assert_same(&members, &written.acknowledged).await;
+        assert_replicated(&members, &written.acknowledged).await;
     }
 }
 
@@ -352,14 +354,14 @@ async fn acknowledged_writes_survive_killing_one_and_all_members() {
     let mut members = start_three(directory.path()).await;
     let writers = ["x/", "y/"].map(|prefix| Writer::start(Client::of(&members), prefix));
     let leading = leader(&members).await;
-    for place in [leading, (leading + 1) % 3] {
-        writers[0].writes(50).await;
-        members[place].kill();
-        writers[0].writes(50).await;
-        members[place].restart();
-        members[place].ready().await;
+    for index in [leading, (leading + 1) % 3] {
+        writers[0].wait_for_writes(50).await;
+        members[index].kill();
+        writers[0].wait_for_writes(50).await;
+        members[index].restart();
+        members[index].ready().await;
     }
-    writers[1].writes(50).await;
+    writers[1].wait_for_writes(50).await;
     for member in &mut members {
         member.kill();
     }
@@ -370,8 +372,8 @@ async fn acknowledged_writes_survive_killing_one_and_all_members() {
         member.ready().await;
     }
     for writer in writers {
-        writer.writes(20).await;
-        assert_same(&members, &writer.stop().await.acknowledged).await;
+        writer.wait_for_writes(20).await;
+        assert_replicated(&members, &writer.stop().await.acknowledged).await;
     }
 }
 
@@ -379,14 +381,14 @@ async fn acknowledged_writes_survive_killing_one_and_all_members() {
 async fn suspended_leader_serves_no_stale_reads() {
     let directory = tempfile::tempdir().unwrap();
     let members = start_three(directory.path()).await;
-    let everybody = Client::of(&members);
+    let cluster_client = Client::of(&members);
     for round in 0..3 {
-        let place = leader(&members).await;
-        everybody.put("k", &format!("{round} before")).await;
-        let at_old = members[place].client();
+        let index = leader(&members).await;
+        cluster_client.put("k", &format!("{round} before")).await;
+        let at_old = members[index].client();
         assert!(at_old.get(0, "k").await.is_ok(), "connected");
-        members[place].signal(Signal::STOP);
-        let rest: Vec<_> = members.iter().enumerate().filter(|(other, _)| *other != place).map(|(_, m)| m).collect();
+        members[index].signal(Signal::STOP);
+        let rest: Vec<_> = members.iter().enumerate().filter(|(other, _)| *other != index).map(|(_, m)| m).collect();
         let newest = format!("{round} after");
         Client::new(&rest).put("k", &newest).await;
         // Queue some reads in the leader's socket, and send more while it resumes.
@@ -397,7 +399,7 @@ async fn suspended_leader_serves_no_stale_reads() {
             })
             .collect();
         tokio::time::sleep(Duration::from_millis(100)).await;
-        members[place].signal(Signal::CONT);
+        members[index].signal(Signal::CONT);
         for _ in 0..20 {
             if let Ok(value) = at_old.get(0, "k").await {
                 assert_eq!(value.as_deref(), Some(&*newest));
@@ -421,13 +423,13 @@ async fn member_that_lost_its_data_must_rejoin_with_new_id() {
     members[2].kill();
     std::fs::remove_dir_all(&members[2].data).unwrap();
     members[2].restart();
-    let (code, log) = members[2].ended().await;
+    let (code, log) = members[2].wait_for_exit().await;
     assert_eq!(code, Some(1), "{log}");
     assert!(log.contains(&format!("member {lost:x} has already been bootstrapped")), "{log}");
     assert!(log.contains(&format!("etcdctl member remove {lost:x}")), "{log}");
     // Files left by the failed start must not be mistaken for existing data.
     members[2].restart();
-    let (code, log) = members[2].ended().await;
+    let (code, log) = members[2].wait_for_exit().await;
     assert!(code == Some(1) && log.contains("has already been bootstrapped"), "{log}");
 
     let client = members[0].client();
@@ -436,18 +438,18 @@ async fn member_that_lost_its_data_must_rejoin_with_new_id() {
     assert_ne!(added, lost);
     let cluster = initial_cluster(&members);
     members[2].start(&cluster, "existing");
-    named(&client, added).await;
+    wait_for_name(&client, added).await;
     members[2].ready().await;
-    writer.writes(20).await;
-    assert_same(&members, &writer.stop().await.acknowledged).await;
+    writer.wait_for_writes(20).await;
+    assert_replicated(&members, &writer.stop().await.acknowledged).await;
 }
 
 /// The TLS files of a three-member cluster.
-struct Files {
+struct TlsFiles {
     directory: tempfile::TempDir,
 }
 
-impl Files {
+impl TlsFiles {
     fn new() -> Self {
         Self { directory: tempfile::tempdir().unwrap() }
     }
@@ -500,7 +502,7 @@ impl Files {
 async fn mutual_tls_is_enforced_and_ca_rotates_under_load() {
     let directory = tempfile::tempdir().unwrap();
     let (old, new) = (Authority::new("old"), Authority::new("new"));
-    let files = Files::new();
+    let files = TlsFiles::new();
     files.trust(&[&old]);
     files.issue(&old);
     let revoked = old.issue("b", &["127.0.0.1"]);
@@ -511,7 +513,7 @@ async fn mutual_tls_is_enforced_and_ca_rotates_under_load() {
     start_all(&mut members).await;
 
     let peer_url = &members[0].peer_url;
-    assert_eq!(ask_peer(&old_route, peer_url).await.unwrap().members.len(), 3, "with a certificate");
+    assert_eq!(members_from_peer_port(&old_route, peer_url).await.unwrap().members.len(), 3, "with a certificate");
     let shows = |leaf: &Leaf| Route::tls(&[&old], Some(leaf));
     let refused = [
         ("nobody", Route::tls(&[&old], None)),
@@ -521,24 +523,24 @@ async fn mutual_tls_is_enforced_and_ca_rotates_under_load() {
         ("a plaintext client", Route::default()),
     ];
     for (who, route) in &refused {
-        assert!(ask_peer(route, peer_url).await.is_err(), "a peer: {who}");
-        assert!(Client::by(route, &members).get(0, "x").await.is_err(), "a client: {who}");
+        assert!(members_from_peer_port(route, peer_url).await.is_err(), "a peer: {who}");
+        assert!(Client::with_route(route, &members).get(0, "x").await.is_err(), "a client: {who}");
     }
 
     // One writer keeps its connections. The other reconnects for every write.
     let steady = Writer::start(Client::of(&members), "steady/");
-    let renewing = Renewing::start(&members, &old_route);
-    renewing.writes(10).await;
+    let renewing = ReconnectingWriter::start(&members, &old_route);
+    renewing.wait_for_writes(10).await;
     files.trust(&[&old, &new]);
-    renewing.writes(10).await;
+    renewing.wait_for_writes(10).await;
     files.issue(&new);
-    renewing.writes(10).await;
+    renewing.wait_for_writes(10).await;
     let new_route = route(&new);
-    renewing.turn_to(&new_route);
-    renewing.writes(10).await;
+    renewing.set_route(&new_route);
+    renewing.wait_for_writes(10).await;
     files.trust(&[&new]);
-    renewing.writes(10).await;
-    let by_old = Client::by(&old_route, &members);
+    renewing.wait_for_writes(10).await;
+    let by_old = Client::with_route(&old_route, &members);
     assert!(by_old.get(0, "x").await.is_err(), "the old certificate");
     let steadily_written = steady.stop().await;
     assert_eq!(steadily_written.attempts_max, 1);
@@ -552,7 +554,7 @@ async fn mutual_tls_is_enforced_and_ca_rotates_under_load() {
         member.restart();
         member.ready().await;
     }
-    assert_same(&members, &acknowledged).await;
+    assert_replicated(&members, &acknowledged).await;
 }
 
 #[tokio::test]
@@ -564,13 +566,13 @@ async fn peer_auto_tls_forms_a_cluster() {
         .map(|name| Member::new(KELSON, directory.path(), name).with_schemes("http", "https").with_flags(&auto))
         .collect();
     start_all(&mut members).await;
-    assert!(ask_peer(&Route::default(), &members[0].peer_url).await.is_err(), "plaintext");
+    assert!(members_from_peer_port(&Route::default(), &members[0].peer_url).await.is_err(), "plaintext");
     let client = Client::of(&members);
     client.put("k", "v").await;
     members[1].stop().await;
     members[1].restart();
     members[1].ready().await;
-    assert_same(&members, &[("k".to_owned(), "v".to_owned())].into()).await;
+    assert_replicated(&members, &[("k".to_owned(), "v".to_owned())].into()).await;
 }
 
 /// Runs a command that must succeed and returns its stdout.
@@ -587,7 +589,7 @@ fn endpoints(members: &[Member]) -> String {
 
 #[tokio::test]
 async fn etcdctl_inspects_and_reconfigures_cluster() {
-    let Some(etcdctl) = tool("etcdctl") else { return skip("there is no etcdctl") };
+    let Some(etcdctl) = etcd_tool("etcdctl") else { return skip("there is no etcdctl") };
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
     let mut members = start_three(root).await;
@@ -602,9 +604,9 @@ async fn etcdctl_inspects_and_reconfigures_cluster() {
 
     let leading = leader(&members).await;
     let statuses = json(&all, &["endpoint", "status"]);
-    let id = |place: usize| statuses[place]["Status"]["header"]["member_id"].as_u64().unwrap();
-    for place in 0..3 {
-        assert_eq!(statuses[place]["Status"]["leader"].as_u64().unwrap(), id(leading));
+    let id = |index: usize| statuses[index]["Status"]["header"]["member_id"].as_u64().unwrap();
+    for index in 0..3 {
+        assert_eq!(statuses[index]["Status"]["leader"].as_u64().unwrap(), id(leading));
     }
     let following = (leading + 1) % 3;
     let to = format!("{:x}", id(following));
@@ -661,11 +663,11 @@ async fn etcdctl_inspects_and_reconfigures_cluster() {
     ctl(&all, &["member", "update", &id, &format!("--peer-urls={other}")]);
     assert!(ctl(&all, &["member", "list"]).contains(&format!("{id}, started, d, {other}, ")));
     assert_eq!(ctl(&members[3].client_url, &["put", "after", "update"]), "OK\n");
-    assert_same(&members, &[("after".to_owned(), "update".to_owned())].into()).await;
+    assert_replicated(&members, &[("after".to_owned(), "update".to_owned())].into()).await;
 
     let removed = ctl(&all, &["member", "remove", &id]);
     assert!(removed.starts_with(&format!("Member {id:>16} removed from cluster")), "{removed}");
-    let (code, log) = members.pop().unwrap().ended().await;
+    let (code, log) = members.pop().unwrap().wait_for_exit().await;
     assert_eq!(code, Some(0), "{log}");
 }
 
@@ -703,7 +705,7 @@ async fn individually_restored_member_cannot_rejoin() {
     restore(&file, &members[2], &cluster);
     members[2].restart();
     let reason = "was restored from a snapshot, but member";
-    let (code, log) = members[2].ended().await;
+    let (code, log) = members[2].wait_for_exit().await;
     assert!(code == Some(1) && log.contains(reason), "{log}");
 
     // The member is also rejected if it starts before its peers.
@@ -716,7 +718,7 @@ async fn individually_restored_member_cannot_rejoin() {
     for member in &mut members[..2] {
         member.restart();
     }
-    let (code, log) = members[2].ended().await;
+    let (code, log) = members[2].wait_for_exit().await;
     assert!(code == Some(1) && log.contains(reason), "{log}");
     for member in &mut members[..2] {
         member.ready().await;
@@ -757,7 +759,7 @@ async fn unrestored_member_cannot_rejoin_restored_cluster() {
     }
     members[0].client().put("k", "after").await;
     members[2].restart();
-    let (code, log) = members[2].ended().await;
+    let (code, log) = members[2].wait_for_exit().await;
     assert!(code == Some(1) && log.contains("restored from a snapshot"), "{log}");
 
     // Restoring the member from the same snapshot fixes it.
@@ -782,7 +784,7 @@ async fn snapshot_restores_into_new_three_member_cluster() {
     }
     let (_, revision) = client.all(1).await.unwrap();
     let file = root.join("backup.db");
-    let (program, endpoints) = match tool("etcdctl") {
+    let (program, endpoints) = match etcd_tool("etcdctl") {
         Some(etcdctl) => (etcdctl, &members[1].client_url),
         None => (KELSON.into(), &members[1].client_url),
     };
@@ -807,12 +809,12 @@ async fn snapshot_restores_into_new_three_member_cluster() {
     late.start(&cluster, "new");
     late.ready().await;
     let client = Client::of(&members);
-    for place in 0..3 {
-        assert_eq!(client.all(place).await.unwrap(), (acknowledged.clone(), revision));
+    for index in 0..3 {
+        assert_eq!(client.all(index).await.unwrap(), (acknowledged.clone(), revision));
     }
     client.put("after", "restore").await;
     acknowledged.insert("after".to_owned(), "restore".to_owned());
-    assert_same(&members, &acknowledged).await;
+    assert_replicated(&members, &acknowledged).await;
     let mut names: Vec<_> = client.members().await.unwrap().into_iter().map(|member| member.name).collect();
     names.sort_unstable();
     assert_eq!(names, ["x", "y", "z"]);
@@ -825,7 +827,7 @@ async fn snapshot_restores_into_new_three_member_cluster() {
     for member in &mut members {
         member.ready().await;
     }
-    assert_same(&members, &acknowledged).await;
+    assert_replicated(&members, &acknowledged).await;
 }
 
 #[tokio::test]
@@ -835,20 +837,20 @@ async fn partitioned_leader_serves_no_stale_reads_and_loses_no_writes() {
         Err(reason) => return skip(&format!("no network namespaces: {reason}")),
     };
     let directory = tempfile::tempdir().unwrap();
-    let member = |(place, name): (usize, &&str)| {
-        Member::new(KELSON, directory.path(), name).with_namespace(network.name(place), &Network::address(place))
+    let member = |(index, name): (usize, &&str)| {
+        Member::new(KELSON, directory.path(), name).with_namespace(network.name(index), &Network::address(index))
     };
     let mut members: Vec<_> = ["a", "b", "c"].iter().enumerate().map(member).collect();
     start_all(&mut members).await;
-    let everybody = Client::of(&members);
-    everybody.put("k", "before").await;
+    let cluster_client = Client::of(&members);
+    cluster_client.put("k", "before").await;
     let writer = Writer::start(Client::of(&members), "w/");
-    writer.writes(50).await;
+    writer.wait_for_writes(50).await;
 
-    let place = leader(&members).await;
-    let at_old = members[place].client();
-    network.cut(place);
-    let rest: Vec<_> = members.iter().enumerate().filter(|(other, _)| *other != place).map(|(_, m)| m).collect();
+    let index = leader(&members).await;
+    let at_old = members[index].client();
+    network.cut(index);
+    let rest: Vec<_> = members.iter().enumerate().filter(|(other, _)| *other != index).map(|(_, m)| m).collect();
     Client::new(&rest).put("k", "after").await;
     let mut kv = at_old.kv(0);
     let (read, put) = tokio::join!(at_old.get(0, "k"), kv.put(grpc::put("lost", "v")));
@@ -858,12 +860,12 @@ async fn partitioned_leader_serves_no_stale_reads_and_loses_no_writes() {
     let serializable = pb::RangeRequest { serializable: true, ..grpc::range("k", "") };
     let old = at_old.kv(0).range(serializable).await.unwrap().into_inner();
     assert_eq!(old.kvs[0].value(), b"before");
-    writer.writes(50).await;
+    writer.wait_for_writes(50).await;
 
-    network.heal(place);
+    network.heal(index);
     until("the old leader follows", || async { at_old.get(0, "k").await.is_ok() }).await;
     assert_eq!(at_old.get(0, "k").await.unwrap().as_deref(), Some("after"));
-    writer.writes(20).await;
-    assert_same(&members, &writer.stop().await.acknowledged).await;
+    writer.wait_for_writes(20).await;
+    assert_replicated(&members, &writer.stop().await.acknowledged).await;
     drop(members);
 }

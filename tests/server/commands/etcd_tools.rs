@@ -19,7 +19,7 @@ use std::time::Duration;
 use std::{env, fs, thread};
 
 use tempfile::TempDir;
-use test_support::etcd::tool;
+use test_support::etcd::etcd_tool;
 use test_support::member::{Member, initial_cluster};
 use test_support::wait::until;
 
@@ -37,16 +37,16 @@ const DIFFERENCES_MAX: usize = 10;
 #[test]
 fn output_matches_etcd_tools() {
     let recorded = fs::read_to_string(RECORDED).unwrap();
-    let peers = TOOLS.map(tool);
+    let peers = TOOLS.map(etcd_tool);
     let peers = peers.iter().all(Option::is_some).then(|| peers[0].as_deref().and_then(Path::parent)).flatten();
     if env::var_os("KELSON_RECORD").is_some() {
         let peers = peers.expect("etcd's tools are there to be recorded");
-        return fs::write(RECORDED, ask(&recorded, peers)).unwrap();
+        return fs::write(RECORDED, run_commands(&recorded, peers)).unwrap();
     }
-    let ours = ours();
+    let ours = link_kelson_tools();
     thread::scope(|scope| {
-        let theirs = peers.map(|peers| scope.spawn(|| ask(&recorded, peers)));
-        expect_same("kelson", &recorded, &ask(&recorded, ours.path()));
+        let theirs = peers.map(|peers| scope.spawn(|| run_commands(&recorded, peers)));
+        expect_same("kelson", &recorded, &run_commands(&recorded, ours.path()));
         match theirs {
             Some(theirs) => expect_same("etcd", &recorded, &theirs.join().unwrap()),
             None => println!("etcd's own tools were not asked: put them into ~/.cache/kelson-peers"),
@@ -58,7 +58,7 @@ fn output_matches_etcd_tools() {
 fn bash_completes_commands_and_flags() {
     let script = r#"source <("$1" completion bash)
         COMP_WORDS=("${@}"); COMP_CWORD=$(($# - 1)); _"$1"; echo "${COMPREPLY[@]}""#;
-    let ours = ours();
+    let ours = link_kelson_tools();
     for (words, expected) in [
         (&["etcdctl", "le"][..], "lease"),
         (&["etcdctl", "--hex", "lease", "re"], "revoke"),
@@ -108,9 +108,9 @@ async fn watch_resumes_after_member_restart() {
 
 #[test]
 fn typo_suggestions_appear_only_when_invoked_as_kelson() {
-    let ours = ours();
+    let ours = link_kelson_tools();
     let etcdctl = ours.path().join("etcdctl");
-    let said = |program: &Path, words: &str| {
+    let printed = |program: &Path, words: &str| {
         let output = Command::new(program).args(words.split(' ')).output().unwrap();
         String::from_utf8(output.stderr).unwrap()
     };
@@ -118,9 +118,9 @@ fn typo_suggestions_appear_only_when_invoked_as_kelson() {
         ("get --prefx a", "Error: unknown flag: --prefx", " (did you mean prefix?)"),
         ("member lst", "", "unknown command \"lst\" for \"etcdctl member\" (did you mean list?)"),
     ] {
-        let first = |said: String| said.lines().next().unwrap_or_default().to_owned();
-        assert_eq!(first(said(&etcdctl, words)), theirs);
-        assert_eq!(first(said(Path::new(KELSON), &format!("ctl {words}"))), format!("{theirs}{meant}"));
+        let first = |printed: String| printed.lines().next().unwrap_or_default().to_owned();
+        assert_eq!(first(printed(&etcdctl, words)), theirs);
+        assert_eq!(first(printed(Path::new(KELSON), &format!("ctl {words}"))), format!("{theirs}{meant}"));
     }
     // kelson's own commands point to their help instead of printing it.
     for (words, all) in [
@@ -134,7 +134,7 @@ fn typo_suggestions_appear_only_when_invoked_as_kelson() {
             "error: flag provided but not defined: -member (did you mean members?)\nsee: kelson dev --help\n",
         ),
     ] {
-        assert_eq!(said(Path::new(KELSON), words), all);
+        assert_eq!(printed(Path::new(KELSON), words), all);
     }
 }
 
@@ -174,7 +174,7 @@ async fn long_running_commands_ignore_command_timeout() {
     };
     let lines = directory.path().join("txn");
     fs::write(&lines, "\nput a 1\n\n\n").unwrap();
-    let (_txn, said) = start(ctl(&["txn"]).stdin(fs::File::open(lines).unwrap()));
+    let (_txn, printed) = start(ctl(&["txn"]).stdin(fs::File::open(lines).unwrap()));
     let (_lock, held) = start(&mut ctl(&["lock", "l", "echo", "held"]));
     let (_role, made) = start(&mut ctl(&["role", "add", "r"]));
     // With no reachable server, the lease counts as expired regardless of the command timeout.
@@ -187,7 +187,7 @@ async fn long_running_commands_ignore_command_timeout() {
         member.start(&cluster, "new");
         member.ready().await;
     }
-    assert_eq!(std::io::read_to_string(said).unwrap(), "SUCCESS\n\nOK\n");
+    assert_eq!(std::io::read_to_string(printed).unwrap(), "SUCCESS\n\nOK\n");
     assert_eq!(std::io::read_to_string(held).unwrap(), "held\n");
     assert_eq!(std::io::read_to_string(made).unwrap(), "Role r created\n");
     let lock = ["ctl", "--command-timeout=1ns", "--endpoints", &source, "lock", "m"];
@@ -196,7 +196,7 @@ async fn long_running_commands_ignore_command_timeout() {
     shown.read_line(&mut key).unwrap();
     assert!(key.starts_with("m/"), "{key:?}");
     tokio::time::sleep(Duration::from_millis(500)).await;
-    assert!(!holder.is_over(), "its lease lasts for ten seconds, however long renewing it takes");
+    assert!(!holder.has_exited(), "its lease lasts for ten seconds, however long renewing it takes");
 
     let [from, to] = &mut members;
     let (_mirror, _counts) = start(&mut ctl(&["make-mirror", &destination]));
@@ -228,13 +228,13 @@ async fn write_skips_endpoint_that_only_accepts_connections() {
         }
     });
     let put = move || Command::new(KELSON).args(["ctl", "--endpoints", &endpoints, "put", "a", "1"]).output().unwrap();
-    let said = tokio::task::spawn_blocking(put).await.unwrap();
-    assert!(said.status.success(), "{said:?}");
+    let printed = tokio::task::spawn_blocking(put).await.unwrap();
+    assert!(printed.status.success(), "{printed:?}");
     assert_eq!(member.client().get(0, "a").await.unwrap().as_deref(), Some("1"));
 }
 
 /// Creates a directory with `etcdctl` and `etcdutl` symlinks to the kelson binary.
-pub fn ours() -> TempDir {
+pub fn link_kelson_tools() -> TempDir {
     let directory = tempfile::tempdir().unwrap();
     for tool in TOOLS {
         symlink(KELSON, directory.path().join(tool)).unwrap();
@@ -248,14 +248,14 @@ pub fn search_path(tools: &Path) -> OsString {
 
 /// Runs the fixture's commands with the binaries in `tools` against a fresh member. Returns the
 /// transcript in fixture format.
-fn ask(recorded: &str, tools: &Path) -> String {
+fn run_commands(recorded: &str, tools: &Path) -> String {
     let (_member, mut stdout) = start(Command::new(KELSON).arg("dev"));
     let endpoint = first_line(&mut stdout)["endpoint"].as_str().unwrap().replace("http://", "");
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("etcd.db"), include_bytes!("../../fixtures/etcd-3.7.3.snapshot")).unwrap();
-    let mut said = String::new();
+    let mut printed = String::new();
     for line in recorded.lines().filter(|line| line.is_empty() || line.starts_with(['#', '$'])) {
-        writeln!(said, "{line}").unwrap();
+        writeln!(printed, "{line}").unwrap();
         let Some(line) = line.strip_prefix("$ ") else { continue };
         let output = Command::new("/bin/sh")
             .args(["-c", line])
@@ -267,20 +267,20 @@ fn ask(recorded: &str, tools: &Path) -> String {
             .output()
             .unwrap();
         for (mark, bytes) in [('>', output.stdout), ('!', output.stderr)] {
-            said += &marked(mark, &String::from_utf8_lossy(&bytes).replace(&endpoint, "ENDPOINT"));
+            printed += &prefix_lines(mark, &String::from_utf8_lossy(&bytes).replace(&endpoint, "ENDPOINT"));
         }
         match output.status.code() {
             Some(0) => {}
-            Some(code) => writeln!(said, "= {code}").unwrap(),
-            None => writeln!(said, "= ended by a signal").unwrap(),
+            Some(code) => writeln!(printed, "= {code}").unwrap(),
+            None => writeln!(printed, "= ended by a signal").unwrap(),
         }
     }
-    said
+    printed
 }
 
 /// Prefixes each line with `mark`. Drops the Go client's log lines, which contain timestamps and
 /// source locations.
-fn marked(mark: char, text: &str) -> String {
+fn prefix_lines(mark: char, text: &str) -> String {
     let lines = text.split_inclusive('\n').filter(|line| !line.starts_with("{\"level\":"));
     let shown = lines.map(|line| match line.strip_suffix('\n') {
         Some("") => format!("{mark}\n"),
@@ -306,18 +306,18 @@ fn without_ids(line: &str) -> String {
 }
 
 #[track_caller]
-fn expect_same(who: &str, recorded: &str, said: &str) {
+fn expect_same(who: &str, recorded: &str, printed: &str) {
     let split = |text: &str| text.split("\n$ ").map(str::to_owned).collect::<Vec<_>>();
-    let (recorded, said) = (split(recorded), split(said));
-    assert_eq!(recorded.len(), said.len());
+    let (recorded, printed) = (split(recorded), split(printed));
+    assert_eq!(recorded.len(), printed.len());
     let differ: Vec<_> = recorded
         .iter()
-        .zip(&said)
-        .filter(|(recorded, said)| recorded != said && !recorded.starts_with(LEGACY_COMMAND))
+        .zip(&printed)
+        .filter(|(recorded, printed)| recorded != printed && !recorded.starts_with(LEGACY_COMMAND))
         .collect();
-    let shown = differ.iter().take(DIFFERENCES_MAX).map(|(recorded, said)| {
-        let said = said.split_once('\n').map_or("", |(_, said)| said);
-        format!("$ {recorded}\n--- {who} says\n{said}\n")
+    let shown = differ.iter().take(DIFFERENCES_MAX).map(|(recorded, printed)| {
+        let printed = printed.split_once('\n').map_or("", |(_, printed)| printed);
+        format!("$ {recorded}\n--- {who} says\n{printed}\n")
     });
     assert!(differ.is_empty(), "{} differ:\n{}", differ.len(), shown.collect::<Vec<_>>().join("\n"));
 }

@@ -11,7 +11,7 @@ use kelson::proto::etcdserverpb::{AlarmRequest, AlarmType};
 use rustix::process::Signal;
 use serde_json::Value;
 use test_support::authority::Authority;
-use test_support::etcd::tool;
+use test_support::etcd::etcd_tool;
 use test_support::member::{Member, initial_cluster, start_all};
 use test_support::wait::until;
 
@@ -20,10 +20,10 @@ use crate::helpers::grpc::put;
 use crate::helpers::processes::{leader, start_three};
 use crate::helpers::test_server::TestServer;
 use crate::operations::process_lifecycle::{first_line, start};
-use crate::operations::status_page::page;
+use crate::operations::status_page::http_get;
 
 /// Runs a kelson command and returns its combined output and exit code.
-fn ask(command: &str, endpoints: &str, args: &[&str]) -> (String, Option<i32>) {
+fn run_kelson(command: &str, endpoints: &str, args: &[&str]) -> (String, Option<i32>) {
     let output = Command::new(KELSON).args([command, "--endpoints", endpoints]).args(args).output().unwrap();
     let [text, error] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
     assert!(!error.contains("panicked"), "{error}");
@@ -34,14 +34,14 @@ fn ask(command: &str, endpoints: &str, args: &[&str]) -> (String, Option<i32>) {
 fn explain_reports_healthy_cluster() {
     let (_member, mut stdout) = start(Command::new(KELSON).arg("dev"));
     let endpoint = first_line(&mut stdout)["endpoint"].as_str().unwrap().to_owned();
-    let (text, code) = ask("explain", &endpoint, &["--time", "10ms"]);
+    let (text, code) = run_kelson("explain", &endpoint, &["--time", "10ms"]);
     assert!(text.contains("No problems found.") && text.contains(" leader "), "{text}");
     assert_eq!(code, Some(0), "{text}");
 }
 
 /// Runs `explain -w json`, which must print nothing but JSON.
 fn explain_json(endpoint: &str, args: &[&str]) -> (Value, Option<i32>) {
-    let (text, code) = ask("explain", endpoint, &[&["-w", "json", "--time=10ms"][..], args].concat());
+    let (text, code) = run_kelson("explain", endpoint, &[&["-w", "json", "--time=10ms"][..], args].concat());
     (serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}")), code)
 }
 
@@ -72,7 +72,7 @@ async fn views_show_priorities_and_failure_tolerance() {
     start_all(&mut members).await;
     let endpoint = &members[0].client_url;
     let is_shown = async || {
-        let (text, _) = ask("top", endpoint, &["--interval=100ms"]);
+        let (text, _) = run_kelson("top", endpoint, &["--interval=100ms"]);
         text.contains("tolerates 1 more failure; spares: none; leader priorities: a=7, b=7, c=7")
     };
     until("the summary", is_shown).await;
@@ -87,9 +87,9 @@ async fn top_and_the_status_page_report_reserves_and_an_outage() {
     let mut members = [member("a"), member("b").with_flags(&["--unsafe-no-fsync"]), member("c")];
     start_all(&mut members).await;
     let endpoint = members[0].client_url.clone();
-    let top = || ask("top", &endpoint, &["--interval=100ms"]).0;
+    let top = || run_kelson("top", &endpoint, &["--interval=100ms"]).0;
     let shows = async |path: &str, text: &str| {
-        until(text, async || page(&endpoint, path).await.1.contains(text)).await;
+        until(text, async || http_get(&endpoint, path).await.1.contains(text)).await;
     };
     shows("/metrics", "\nkelson_disk_free_bytes ").await;
     shows("/debug/findings", "b runs with --unsafe-no-fsync").await;
@@ -106,7 +106,7 @@ async fn top_and_the_status_page_report_reserves_and_an_outage() {
 async fn leader_timeouts(members: &[Member]) -> u64 {
     let mut sum = 0;
     for member in members {
-        let (_, metrics) = page(&member.client_url, "/metrics").await;
+        let (_, metrics) = http_get(&member.client_url, "/metrics").await;
         let count = metrics.lines().find_map(|line| line.strip_prefix("kelson_leader_timeouts_total "));
         sum += count.unwrap().parse::<u64>().unwrap();
     }
@@ -135,9 +135,9 @@ async fn planned_leader_changes_are_not_reported() {
     for _ in 0..4 {
         let endpoint = &members[leader(&members).await].client_url;
         let target = id_of("follower", endpoint);
-        until("the transfer", async || ask("ctl", endpoint, &["move-leader", &target]).1 == Some(0)).await;
+        until("the transfer", async || run_kelson("ctl", endpoint, &["move-leader", &target]).1 == Some(0)).await;
     }
-    let (text, _) = ask("explain", &members[0].client_url, &["--time=10ms"]);
+    let (text, _) = run_kelson("explain", &members[0].client_url, &["--time=10ms"]);
     assert!(!text.contains("the leader changed") && !text.contains("the leader timed out"), "{text}");
     assert_eq!(leader_timeouts(&members).await, 0, "after move-leader");
 
@@ -145,11 +145,11 @@ async fn planned_leader_changes_are_not_reported() {
     let mut removed = members.remove(index);
     let id = id_of("leader", &removed.client_url);
     let remove = async || {
-        let (text, code) = ask("ctl", &members[0].client_url, &["member", "remove", &id]);
+        let (text, code) = run_kelson("ctl", &members[0].client_url, &["member", "remove", &id]);
         code == Some(0) || text.contains("member not found")
     };
     until("the removal", remove).await;
-    removed.ended().await;
+    removed.wait_for_exit().await;
     leader(&members).await;
     assert_eq!(leader_timeouts(&members).await, 0, "after the leader's removal");
 }
@@ -173,7 +173,7 @@ async fn leader_crash_and_quorum_loss_count_as_timeouts() {
 #[test]
 fn unreachable_cluster_exits_with_code_2() {
     for command in ["explain", "top"] {
-        let (text, code) = ask(command, "127.0.0.1:1", &["--command-timeout", "300ms"]);
+        let (text, code) = run_kelson(command, "127.0.0.1:1", &["--command-timeout", "300ms"]);
         assert!(text.contains("127.0.0.1:1 is unreachable"), "{text}");
         assert_eq!(code, Some(2), "{text}");
         let output = Command::new(KELSON).args([command, "127.0.0.1:1", "--command-timeout=300ms"]).output().unwrap();
@@ -187,12 +187,12 @@ fn missing_or_wrong_credentials_are_not_reported_as_an_outage() {
     let (_member, mut stdout) = start(Command::new(KELSON).arg("dev"));
     let endpoint = first_line(&mut stdout)["endpoint"].as_str().unwrap().to_owned();
     for args in [&["user", "add", "root:secret"][..], &["user", "grant-role", "root", "root"], &["auth", "enable"]] {
-        let (text, code) = ask("ctl", &endpoint, args);
+        let (text, code) = run_kelson("ctl", &endpoint, args);
         assert_eq!(code, Some(0), "{text}");
     }
     for (command, quick) in [("explain", "--time=10ms"), ("top", "--interval=100ms")] {
         for (args, advice) in [(&[quick][..], "Pass --user"), (&[quick, "--user=unknown:wrong"], "Check the name")] {
-            let (text, code) = ask(command, &endpoint, args);
+            let (text, code) = run_kelson(command, &endpoint, args);
             assert!(text.starts_with(&format!("authentication required. {advice}")), "{text}");
             assert!(!text.contains("absent") && code == Some(1), "{code:?}: {text}");
         }
@@ -205,13 +205,13 @@ async fn survivor_that_cannot_check_a_login_is_not_reported_as_absent() {
     let mut members = start_three(directory.path()).await;
     let endpoint = members[0].client_url.clone();
     for args in [&["user", "add", "root:secret"][..], &["user", "grant-role", "root", "root"], &["auth", "enable"]] {
-        let (text, code) = ask("ctl", &endpoint, args);
+        let (text, code) = run_kelson("ctl", &endpoint, args);
         assert_eq!(code, Some(0), "{text}");
     }
     members[1..].iter_mut().for_each(Member::kill);
     for login in [&[][..], &["--user=root:secret"]] {
         let is_diagnosed = async || {
-            let (text, code) = ask("explain", &endpoint, &[&["--command-timeout=1s"], login].concat());
+            let (text, code) = run_kelson("explain", &endpoint, &[&["--command-timeout=1s"], login].concat());
             // The other members may have a quorum, so a forced recovery could split the cluster.
             let is_misleading =
                 ["absent", "authentication required", "--force-new-cluster"].map(|word| text.contains(word));
@@ -231,7 +231,7 @@ async fn old_members_that_return_after_a_forced_recovery_are_reported() {
     survivor.ready().await;
 
     members[0].restart();
-    let (_, log) = members[0].ended().await;
+    let (_, log) = members[0].wait_for_exit().await;
     assert!(log.contains("This member's data is unchanged") && !log.contains("must be removed"), "{log}");
 
     survivor.signal(Signal::STOP);
@@ -243,7 +243,7 @@ async fn old_members_that_return_after_a_forced_recovery_are_reported() {
     let [new, old] = [&survivor.client_url, &members[0].client_url];
     for endpoints in [old.clone(), format!("{new},{old}")] {
         let is_diagnosed = async || {
-            let (text, code) = ask("explain", &endpoints, &["--time=10ms"]);
+            let (text, code) = run_kelson("explain", &endpoints, &["--time=10ms"]);
             text.contains(" is split: ") && code == Some(1)
         };
         until("the diagnosis", is_diagnosed).await;
@@ -261,7 +261,8 @@ async fn a_missing_client_certificate_is_not_reported_as_an_outage() {
         .with_flags(&files.map(|(flag, path)| format!("--{flag}-file={}", path.display())));
     member.client_url = member.client_url.replace("http:", "https:");
     member.start(&initial_cluster([&member]), "new");
-    let explain = || ask("explain", &member.client_url, &["--insecure-skip-tls-verify", "--command-timeout=300ms"]).0;
+    let explain =
+        || run_kelson("explain", &member.client_url, &["--insecure-skip-tls-verify", "--command-timeout=300ms"]).0;
     until("the diagnosis", async || explain().starts_with("authentication required. Pass a client")).await;
 }
 
@@ -272,7 +273,7 @@ fn refused_connection_fails_fast() {
         let long = if command == "explain" { "--time=1m" } else { "--once" };
         let clock = kelson::internal::base::clock::Clock::system();
         let begin = clock.now();
-        let (text, code) = ask(command, "127.0.0.1:1", &[long]);
+        let (text, code) = run_kelson(command, "127.0.0.1:1", &[long]);
         assert!((clock.now() - begin).as_secs() < 5, "{command} waited for an answer:\n{text}");
         assert!(text.contains("Connection refused") && code == Some(2), "{text}");
         assert!(command == "top" || text.contains("kelson explain HOST:PORT"), "{text}");
@@ -287,8 +288,8 @@ async fn log_shared_by_in_process_members_is_shown_once() {
     let raise = AlarmRequest { action: AlarmAction::Activate.into(), member_id: 1, alarm: AlarmType::Nospace.into() };
     MaintenanceClient::new(channel).alarm(raise).await.unwrap();
     // A failing health check logs a warning.
-    page(&endpoint, "/health").await;
-    let (text, _) = ask("explain", &endpoint, &["--time=10ms"]);
+    http_get(&endpoint, "/health").await;
+    let (text, _) = run_kelson("explain", &endpoint, &["--time=10ms"]);
     let heads: Vec<_> = text.lines().filter(|line| line.starts_with("Recent warnings")).collect();
     assert_eq!(heads, ["Recent warnings from member-0, member-1, member-2:"], "{text}");
 }
@@ -312,7 +313,8 @@ async fn explain_reports_problems_with_remedies() {
     until("the quota to be used up", is_full).await;
     let bundle = directory.path().join("report.json");
     std::fs::write(&bundle, "an earlier one, for everybody").unwrap();
-    let (text, code) = ask("explain", &members[0].client_url, &["--time=10ms", "--bundle", bundle.to_str().unwrap()]);
+    let (text, code) =
+        run_kelson("explain", &members[0].client_url, &["--time=10ms", "--bundle", bundle.to_str().unwrap()]);
     for expected in [
         "c is not responding",
         "one more member failure will stop all writes",
@@ -328,7 +330,7 @@ async fn explain_reports_problems_with_remedies() {
     assert_eq!(std::fs::metadata(&bundle).unwrap().permissions().mode() & 0o077, 0, "others may read it");
     let bundle = std::fs::read_to_string(bundle).unwrap();
     assert!(!bundle.contains("hunter2"));
-    let (_, variables) = page(&members[0].client_url, "/debug/vars").await;
+    let (_, variables) = http_get(&members[0].client_url, "/debug/vars").await;
     assert!(variables.contains("--discovery-password=***") && !variables.contains("hunter2"), "{variables}");
     let bundle: Value = serde_json::from_str(&bundle).unwrap();
     let members = bundle["members"].as_array().unwrap();
@@ -348,7 +350,7 @@ async fn top_shows_members_and_busy_prefixes_of_several_clusters() {
     }
     let channel = tonic::transport::Endpoint::from_shared(endpoints[0].clone()).unwrap().connect().await.unwrap();
     KvClient::new(channel).put(put("/registry/pods/a", "x")).await.unwrap();
-    let (text, code) = ask("top", &endpoints.join(","), &["--once", "--interval", "100ms"]);
+    let (text, code) = run_kelson("top", &endpoints.join(","), &["--once", "--interval", "100ms"]);
     assert_eq!(code, Some(0), "{text}");
     let count = |word: &str| text.matches(word).count();
     assert_eq!([count("cluster "), count(" leader │"), count(" follower │")], [2, 2, 2], "{text}");
@@ -357,11 +359,11 @@ async fn top_shows_members_and_busy_prefixes_of_several_clusters() {
 
 #[tokio::test]
 async fn explain_and_top_work_against_etcd() {
-    let Some(etcd) = tool("etcd") else { return println!("left out: put etcd into ~/.cache/kelson-peers") };
+    let Some(etcd) = etcd_tool("etcd") else { return println!("left out: put etcd into ~/.cache/kelson-peers") };
     let member = TestServer::start_etcd(&etcd).await;
-    let (text, _) = ask("explain", &member.endpoint, &["--time", "10ms"]);
+    let (text, _) = run_kelson("explain", &member.endpoint, &["--time", "10ms"]);
     assert!(text.contains(" leader ") && text.contains(" 3.7.3 ") && !text.contains("no metrics"), "{text}");
-    let (text, code) = ask("top", &member.endpoint, &["--interval", "100ms"]);
+    let (text, code) = run_kelson("top", &member.endpoint, &["--interval", "100ms"]);
     assert!(text.contains("leader default") && code == Some(0), "{text}");
 }
 
@@ -376,11 +378,11 @@ async fn uneven_protections_are_problems_and_a_quorum_loss_is_one() {
     let mut members = [member("a").with_flags(&flags), member("b"), member("c")];
     start_all(&mut members).await;
     let endpoint = members[0].client_url.clone();
-    let explain = || ask("explain", &endpoint, &["--time=10ms"]).0;
+    let explain = || run_kelson("explain", &endpoint, &["--time=10ms"]).0;
     for part in ["is on for some members, but not for b, c", "are configured on some members, but not on b, c"] {
         until(part, async || explain().contains(part)).await;
     }
-    let top: Value = ask("top", &endpoint, &["-w", "json", "--interval=100ms"]).0.parse().unwrap();
+    let top: Value = run_kelson("top", &endpoint, &["-w", "json", "--interval=100ms"]).0.parse().unwrap();
     assert_eq!([0, 1, 2].map(|index| top["clusters"][0]["members"][index]["name"].as_str().unwrap()), ["a", "b", "c"]);
 
     members[1..].iter_mut().for_each(Member::kill);

@@ -7,22 +7,22 @@ use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;
 use pb::watch_client::WatchClient;
 use rustix::process::Signal;
-use test_support::command::Running;
+use test_support::command::ChildGuard;
 use test_support::member::{Member, start_all};
 use test_support::port::free_url;
 use test_support::route::Route;
-use test_support::wait::{PATIENCE, until};
+use test_support::wait::{WAIT_TIMEOUT, until};
 use tokio::net::TcpStream;
 
 use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
-use crate::helpers::grpc::{Duplex, put, refusal};
+use crate::helpers::grpc::{Duplex, error_of, put};
 use crate::helpers::test_server::TestServer;
 use crate::operations::process_lifecycle;
 use crate::security::http_access::mutual_tls;
 
 /// Starts a proxy and returns its URL.
-async fn start(endpoints: &str, flags: &[&str]) -> (Running, String) {
+async fn start(endpoints: &str, flags: &[&str]) -> (ChildGuard, String) {
     let url = free_url();
     let address = url.trim_start_matches("http://");
     let args = ["grpc-proxy", "start", "--listen-addr", address, "--endpoints", endpoints];
@@ -64,8 +64,8 @@ async fn the_proxy_leaves_a_frozen_member_and_ends_its_streams() {
     assert!(stream.next().await.unwrap().unwrap().created);
     frozen.signal(Signal::STOP);
     start_all(std::slice::from_mut(&mut spare)).await;
-    assert_eq!(refusal(stream.next().await.unwrap()).0, tonic::Code::Unavailable);
-    tokio::time::timeout(PATIENCE, KvClient::new(channel).put(put("k", "v"))).await.unwrap().unwrap();
+    assert_eq!(error_of(stream.next().await.unwrap()).0, tonic::Code::Unavailable);
+    tokio::time::timeout(WAIT_TIMEOUT, KvClient::new(channel).put(put("k", "v"))).await.unwrap().unwrap();
     assert_eq!(spare.client().get(0, "k").await.unwrap().as_deref(), Some("v"));
 }
 

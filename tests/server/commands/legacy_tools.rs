@@ -9,7 +9,7 @@ use std::process::{Command, Output};
 
 use test_support::member::{Member, initial_cluster};
 
-use crate::commands::etcd_tools::{ours, search_path};
+use crate::commands::etcd_tools::{link_kelson_tools, search_path};
 use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
 use crate::operations::process_lifecycle::start;
@@ -37,7 +37,7 @@ fn fail(directory: &Path, line: &str, reason: &str) {
 
 #[test]
 fn recorded_commands_and_flags_are_accepted() {
-    let tools = ours();
+    let tools = link_kelson_tools();
     symlink(KELSON, tools.path().join("etcd")).unwrap();
     let recorded = fs::read_to_string(format!("{TESTS}/flags/legacy-commands.txt")).unwrap();
     assert!(recorded.lines().count() > 50);
@@ -59,7 +59,7 @@ fn check_config_prints_the_effect_of_old_flags() {
 
 #[test]
 fn snapshot_status_has_the_recorded_columns() {
-    let tools = ours();
+    let tools = link_kelson_tools();
     let status = |format| {
         succeed(tools.path(), &format!("etcdctl snapshot status '{TESTS}/fixtures/etcd-3.7.3.snapshot' -w {format}"))
     };
@@ -70,7 +70,7 @@ fn snapshot_status_has_the_recorded_columns() {
 
 #[tokio::test]
 async fn backups_of_an_etcd_3_5_script_can_be_restored() {
-    let tools = ours();
+    let tools = link_kelson_tools();
     let root = tools.path();
     let mut member = Member::new(KELSON, root, "m");
     let cluster = initial_cluster([&member]);
@@ -107,7 +107,7 @@ async fn backups_of_an_etcd_3_5_script_can_be_restored() {
 
 #[test]
 fn commands_that_cannot_do_their_work_fail_with_the_reason() {
-    let tools = ours();
+    let tools = link_kelson_tools();
     for command in ["ls /", "--ca-file ca cluster-health"] {
         fail(tools.path(), &format!("ETCDCTL_API=2 etcdctl --endpoints unix://none {command}"), "the v2 API");
     }

@@ -12,12 +12,12 @@ use kelson::config::endpoint::Target;
 use kelson::config::go_parse::go_duration;
 use kelson::config::{AutoCompaction, LogLevel, LogOutput, Parsed, Url};
 use serde_json::{Value, json};
-use test_support::command::Running;
+use test_support::command::ChildGuard;
 use test_support::member::Member;
 use test_support::port::free_port;
 use test_support::wait::until;
 
-use crate::api::gateway::ask;
+use crate::api::gateway::http_request;
 use crate::helpers::KELSON;
 use crate::helpers::grpc::text;
 use crate::helpers::test_server::TestServer;
@@ -147,9 +147,9 @@ fn a_rejection_names_the_source_the_key_the_value_and_the_expected_form() {
     let mut vague = Vec::new();
     for case in recorded("config") {
         let Err(error) = load(&case) else { continue };
-        let place = if case["file"].is_string() { ["etcd.yml: ", "line "] } else { ["", ""] };
+        let index = if case["file"].is_string() { ["etcd.yml: ", "line "] } else { ["", ""] };
         let forms = ["expected", "must", "should be", "the form", "supported values", "invalid YAML"];
-        if !place.iter().chain(&[string(&case["key"]), string(&case["value"])]).all(|part| error.contains(part))
+        if !index.iter().chain(&[string(&case["key"]), string(&case["value"])]).all(|part| error.contains(part))
             || !forms.iter().any(|form| error.contains(form))
         {
             vague.push(format!("{case}: {error}"));
@@ -255,7 +255,7 @@ async fn commands_accept_the_endpoints_that_etcdctl_accepts() {
         let address = format!("127.0.0.1:{}", free_port());
         // The second flag adds to the list and does not replace it.
         let mut start = command(&[proxy, "start", "--listen-addr", &address, &endpoint, "--endpoints="]);
-        let _proxy = Running(start.stderr(Stdio::null()).spawn().unwrap());
+        let _proxy = ChildGuard(start.stderr(Stdio::null()).spawn().unwrap());
         assert_eq!(text(&get(&address).await.stdout), "a\n1\n", "{proxy}");
     }
 }
@@ -284,7 +284,7 @@ async fn json_requests_are_read_as_etcd_reads_them() {
     let mut differences = Vec::new();
     for case in recorded("json") {
         let request = string(&case["body"]);
-        let (head, body) = ask(&member, &format!("POST /v3/{}", string(&case["path"])), &[], request).await;
+        let (head, body) = http_request(&member, &format!("POST /v3/{}", string(&case["path"])), &[], request).await;
         let mut response: Value = body.parse().unwrap();
         remove_volatile(&mut response);
         // Some builds of Go's protobuf library put a no-break space into errors.
@@ -313,7 +313,7 @@ async fn a_rejected_value_is_quoted_to_the_client_but_not_to_the_audit_log() {
     config.audit_log.path = Some(path.clone());
     let member = TestServer::start_with(config).await;
     for request in [r#"{"value":"hunter2!"}"#, r#"{"value":hunter2}"#] {
-        let (_, body) = ask(&member, "POST /v3/kv/put", &[], request).await;
+        let (_, body) = http_request(&member, "POST /v3/kv/put", &[], request).await;
         assert!(body.contains("hunter2") && body.contains("; expected a "), "{body}");
     }
     let log = || fs::read_to_string(&path).unwrap();

@@ -26,7 +26,7 @@ fn read(args: &[&str], env: &[(&str, &str)]) -> (Config, Vec<String>) {
     }
 }
 
-fn refuse(args: &[&str]) -> Error {
+fn parse_error(args: &[&str]) -> Error {
     parse_with(args, &[]).expect_err("refused")
 }
 
@@ -113,7 +113,7 @@ fn parse_errors_name_the_flag_and_exit_with_2() {
         (&["--cors=x"], "invalid value \"x\" for flag -cors: URL scheme must be http, https, unix, or unixs: x"),
         (&["--max-wals=-1"], "invalid value \"-1\" for flag -max-wals: expected an integer"),
     ] {
-        let error = refuse(args);
+        let error = parse_error(args);
         assert!(error.exit_code() == 2 && error.to_string().starts_with(text), "{args:?}: {error:?}");
     }
 }
@@ -146,7 +146,7 @@ fn validation_errors_exit_with_1() {
             "enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint",
         ),
     ] {
-        let error = refuse(args);
+        let error = parse_error(args);
         assert!(error.exit_code() == 1 && error.to_string().starts_with(text), "{args:?}: {error:?}");
     }
 }
@@ -160,7 +160,7 @@ fn auth_token_errors_name_the_option_and_the_expected_form() {
         ("jwt,ttl=1s,ttl=2s", r#"option "ttl=2s": expected "ttl" only once"#),
         ("jwt,ttl=600", r#"ttl="600": expected a duration with a unit, such as 600s, 10m or 24h"#),
     ] {
-        let error = refuse(&[&format!("--auth-token={value}")]);
+        let error = parse_error(&[&format!("--auth-token={value}")]);
         assert_eq!(
             (error.exit_code(), error),
             (1, invalid(&format!("--auth-token: auth: invalid auth options: {reason}")))
@@ -171,10 +171,10 @@ fn auth_token_errors_name_the_option_and_the_expected_form() {
 
 #[test]
 fn invalid_initial_cluster_fails_only_the_first_start() {
-    let stranger = "couldn't find local name \"default\" in the initial cluster configuration";
+    let impostor = "couldn't find local name \"default\" in the initial cluster configuration";
     for (flag, text) in [
-        ("--initial-cluster=a=http://localhost:2380", stranger),
-        ("--initial-cluster=", stranger),
+        ("--initial-cluster=a=http://localhost:2380", impostor),
+        ("--initial-cluster=", impostor),
         ("--initial-cluster=a", "--initial-cluster=a: expected name=url instead of a"),
         (
             "--initial-cluster=default=http://localhost:2381",
@@ -195,7 +195,7 @@ fn empty_url_list_means_default() {
 #[test]
 fn initial_cluster_and_discovery_are_mutually_exclusive() {
     let found = "--discovery-srv=example.com";
-    assert!(matches!(refuse(&["--initial-cluster=default=http://localhost:2380", found]),
+    assert!(matches!(parse_error(&["--initial-cluster=default=http://localhost:2380", found]),
         Error::Invalid(text) if text.starts_with("multiple discovery or bootstrap flags are set")));
     // Scripts pass variables that may be empty.
     let (config, warnings) = read(&["--initial-cluster=", found], &[]);
@@ -235,7 +235,7 @@ fn incomplete_or_conflicting_tls_settings_are_rejected() {
             "--cipher-suites: unexpected TLS cipher suite \"FOO\"; supported suites: TLS_AES_128",
         ),
     ] {
-        let Error::Invalid(text) = refuse(args) else { panic!("{args:?}") };
+        let Error::Invalid(text) = parse_error(args) else { panic!("{args:?}") };
         assert!(text.starts_with(part), "{args:?}: {text}");
     }
 }
@@ -249,7 +249,7 @@ fn unsupported_cipher_suites_are_skipped_with_a_warning() {
     assert_eq!(config.cipher_suites, kept.split(',').collect::<Vec<_>>());
     let missing = format!("--cipher-suites: ignoring unsupported suites: {one}, {other}");
     assert_eq!(warnings, [missing]);
-    let Error::Invalid(refusal) = refuse(&[&format!("--cipher-suites={one}")]) else { panic!("a usage error") };
+    let Error::Invalid(refusal) = parse_error(&[&format!("--cipher-suites={one}")]) else { panic!("a usage error") };
     assert!(refusal.starts_with(&format!("--cipher-suites: all listed suites are unsupported: {one}")), "{refusal}");
 }
 
@@ -384,7 +384,7 @@ fn config_file_replaces_flags_and_environment() {
         assert_eq!(config.grpc_keepalive_timeout, Duration::from_secs(1));
         assert_eq!(warnings.len(), expected_warnings, "{warnings:?}");
     }
-    let Error::Invalid(text) = refuse(&["--config-file=/nonexistent/etcd.yml"]) else { panic!("read") };
+    let Error::Invalid(text) = parse_error(&["--config-file=/nonexistent/etcd.yml"]) else { panic!("read") };
     assert!(text.starts_with("cannot read /nonexistent/etcd.yml: "), "{text}");
 }
 
@@ -493,12 +493,12 @@ fn distributed_tracing_flags_are_parsed() {
         let rate = format!("--distributed-tracing-sampling-rate={rate}");
         let text =
             format!("distributed tracing configurition is not valid: (tracing sampling rate must be {side}): {rate}");
-        assert_eq!(refuse(&[on, &rate]), invalid(&text));
+        assert_eq!(parse_error(&[on, &rate]), invalid(&text));
         assert_eq!(read(&[&rate], &[]).1, Vec::<String>::new(), "it matters only with traces");
     }
     for address in ["otel", "http://otel:4317"] {
         let flag = format!("--distributed-tracing-address={address}");
-        assert_eq!(refuse(&[on, &flag]), invalid(&format!("invalid {flag}: expected host:port")));
+        assert_eq!(parse_error(&[on, &flag]), invalid(&format!("invalid {flag}: expected host:port")));
     }
 }
 
@@ -520,8 +520,8 @@ fn log_rotation_flags_are_parsed() {
     assert_eq!((rotation.size_megabytes, rotation.files, rotation.compress), (5, 0, false));
     assert_eq!(read(&[one, config], &[]).0.log.rotation, None);
     let several = "--log-outputs requires a single file path when --log-rotate-config-json is defined";
-    assert_eq!(refuse(&["--enable-log-rotation"]), invalid(several));
-    let Error::Invalid(text) = refuse(&["--enable-log-rotation", one, "--log-rotation-config-json={"]) else {
+    assert_eq!(parse_error(&["--enable-log-rotation"]), invalid(several));
+    let Error::Invalid(text) = parse_error(&["--enable-log-rotation", one, "--log-rotation-config-json={"]) else {
         panic!("refused as a value")
     };
     assert!(text.starts_with("improperly formatted log rotation config: "), "{text}");

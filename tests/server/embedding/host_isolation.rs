@@ -12,7 +12,7 @@ use kelson::internal::persist::manifest;
 use kelson::proto::etcdserverpb as pb;
 use kelson::{Config, Server};
 use test_support::member::Member;
-use test_support::wait::{PATIENCE, until};
+use test_support::wait::{WAIT_TIMEOUT, until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::helpers::clients::Connect;
@@ -73,7 +73,7 @@ async fn assert_restarts(config: Config) {
 }
 
 async fn failure(server: &Server) -> String {
-    tokio::time::timeout(PATIENCE, server.failed()).await.expect("the member fails")
+    tokio::time::timeout(WAIT_TIMEOUT, server.failed()).await.expect("the member fails")
 }
 
 fn files(path: &Path) -> Vec<PathBuf> {

@@ -13,7 +13,7 @@ use tracing::instrument::WithSubscriber;
 use crate::storage::data_files::data_files;
 
 /// Returns the configuration of member `own` of a cluster of two.
-fn one_of_two(dir: &std::path::Path, ports: [u16; 2], own: usize) -> Config {
+fn two_member_config(dir: &std::path::Path, ports: [u16; 2], own: usize) -> Config {
     let urls = ports.map(|port| Url::parse_list(&format!("http://127.0.0.1:{port}")).unwrap());
     Config {
         name: own.to_string(),
@@ -54,14 +54,14 @@ async fn directory_opens_at_once_after_a_cancelled_start_or_shutdown() {
 #[tokio::test]
 async fn cancelled_wait_for_a_quorum_releases_the_directory_and_the_port() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), [port::free_port(), port::free_port()]);
-    let start = tokio::spawn(Server::start(one_of_two(dir.path(), ports, 0)));
+    let start = tokio::spawn(Server::start(two_member_config(dir.path(), ports, 0)));
     until("the member exists", async || dir.path().join("0/member/identity").exists()).await;
     start.abort();
     assert!(start.await.is_err());
     let member = fs::File::open(dir.path().join("0/member")).unwrap();
     until("the lock is free", async || member.try_lock().is_ok()).await;
     member.unlock().unwrap();
-    let [first, second] = [0, 1].map(|own| Server::start(one_of_two(dir.path(), ports, own)));
+    let [first, second] = [0, 1].map(|own| Server::start(two_member_config(dir.path(), ports, own)));
     tokio::try_join!(first, second).unwrap();
 }
 
@@ -70,7 +70,7 @@ async fn scoped_subscriber_gets_the_events_of_all_threads_and_no_openraft_warnin
     let (dir, ports) = (tempfile::tempdir().unwrap(), [port::free_port(), port::free_port()]);
     let path = dir.path().join("log");
     let subscriber = tracing_subscriber::fmt().with_thread_names(true).with_writer(fs::File::create(&path).unwrap());
-    let [first, second] = [0, 1].map(|own| Server::start(one_of_two(dir.path(), ports, own)));
+    let [first, second] = [0, 1].map(|own| Server::start(two_member_config(dir.path(), ports, own)));
     let (first, second) = async { tokio::try_join!(first, second) }.with_subscriber(subscriber.finish()).await.unwrap();
     let (leader, follower) = if first.node().is_leader() { (first, second) } else { (second, first) };
     follower.kill();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use kelson::config::Url;
 use kelson::internal::base::os;
 use kelson::{Config, Server};
-use test_support::wait::{PATIENCE, until};
+use test_support::wait::{WAIT_TIMEOUT, until};
 use tokio::time::Instant;
 
 /// Set in the process that runs only this test.
@@ -46,7 +46,7 @@ impl Resources {
 
     /// Waits for `is_released`, because detached threads exit shortly after their member.
     async fn wait(baseline: &Self, is_released: impl Fn(&Self) -> bool) -> Self {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let now = Self::read();
             if is_released(&now) {

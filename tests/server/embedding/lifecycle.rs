@@ -10,7 +10,7 @@ use kelson::config::{ClusterState, Parsed};
 use kelson::proto::etcdserverpb as pb;
 use kelson::{Config, Server};
 
-use crate::helpers::grpc::{delete, put, range, refusal};
+use crate::helpers::grpc::{delete, error_of, put, range};
 use crate::helpers::test_server::TestServer;
 use crate::storage::data_files::DATA_FILES;
 
@@ -57,7 +57,7 @@ async fn acknowledged_writes_survive_restart() {
         assert_eq!((header.revision, header.member_id), (before.header.unwrap().revision, id));
         assert!(header.raft_term >= before.header.unwrap().raft_term);
         let old = member.kv().range(pb::RangeRequest { revision: 29, ..range("k00", "") }).await;
-        assert_eq!(refusal(old).1, "etcdserver: mvcc: required revision has been compacted");
+        assert_eq!(error_of(old).1, "etcdserver: mvcc: required revision has been compacted");
         let past = member.range(pb::RangeRequest { revision: 52, ..range("k10", "k20") }).await;
         assert_eq!(past.count, 10);
         let lease = member.lease().lease_time_to_live(pb::LeaseTimeToLiveRequest { id: 7, keys: true }).await.unwrap();

@@ -11,17 +11,17 @@ use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;
 use pb::watch_client::WatchClient;
 use test_support::port;
-use test_support::wait::{PATIENCE, until};
+use test_support::wait::{WAIT_TIMEOUT, until};
 use tonic::Code;
 
-use crate::helpers::grpc::{put, range, refusal, refused};
+use crate::helpers::grpc::{error_of, grpc_error, put, range};
 
 fn in_memory() -> Config {
     Config { listen_client_urls: Vec::new(), ..Config::for_test() }
 }
 
 async fn wait_for(changes: &mut Subscription, condition: impl FnMut(Status) -> bool) -> Status {
-    tokio::time::timeout(PATIENCE, changes.wait_for(condition)).await.unwrap().unwrap()
+    tokio::time::timeout(WAIT_TIMEOUT, changes.wait_for(condition)).await.unwrap().unwrap()
 }
 
 #[tokio::test]
@@ -59,9 +59,9 @@ async fn channel_and_subscription_report_a_stopped_member() {
             server.kill()
         }
 
-        let stopped = refused(Code::Unavailable, "etcdserver: server stopped");
-        assert_eq!(refusal(unused.range(range("k", "")).await), stopped);
-        let is_rejected = async || refusal(used.clone().range(range("k", "")).await) == stopped;
+        let stopped = grpc_error(Code::Unavailable, "etcdserver: server stopped");
+        assert_eq!(error_of(unused.range(range("k", "")).await), stopped);
+        let is_rejected = async || error_of(used.clone().range(range("k", "")).await) == stopped;
         until("the channel sees that its pipe is closed", is_rejected).await;
         let last = changes.next().await.unwrap();
         assert_eq!((last.role, last.leader, last.is_ready), (Role::Stopped, None, false));
@@ -118,7 +118,7 @@ async fn member_without_peer_listener_rejects_peers() {
 
     let server = Server::open_dir(dir.path()).await.unwrap();
     let request = pb::MemberAddRequest { peer_ur_ls: vec![url], is_learner: false };
-    let (code, message) = refusal(ClusterClient::new(server.channel()).member_add(request).await);
+    let (code, message) = error_of(ClusterClient::new(server.channel()).member_add(request).await);
     assert!(code == Code::FailedPrecondition && message.contains("listen_peer_urls"), "{code}: {message}");
     assert_eq!(server.node().members().len(), 1);
 }

@@ -15,7 +15,7 @@ use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;
 use test_support::member::Member;
 use test_support::route::Route;
-use test_support::wait::{PATIENCE, until};
+use test_support::wait::{WAIT_TIMEOUT, until};
 use tokio::task::JoinHandle;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
@@ -24,9 +24,9 @@ use crate::helpers::dataset::StoreClient;
 use crate::helpers::grpc::{put, range, text};
 
 /// Timeout for one attempt before the client fails over. It is longer than an election.
-const ATTEMPT: Duration = Duration::from_secs(10);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause after a failed attempt.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Creates the gRPC clients of a [`Member`].
 pub trait Connect {
@@ -68,26 +68,26 @@ impl Client {
     }
 
     /// Like [`Self::of`], but connects through `route` instead of each member's own route.
-    pub fn by(route: &Route, members: &[Member]) -> Self {
+    pub fn with_route(route: &Route, members: &[Member]) -> Self {
         let channels = members.iter().map(|member| route.channel(&member.client_url)).collect();
         Self { channels, next: Arc::default() }
     }
 
-    pub fn kv(&self, place: usize) -> KvClient<Channel> {
-        KvClient::new(self.channels[place].clone()).max_decoding_message_size(usize::MAX)
+    pub fn kv(&self, index: usize) -> KvClient<Channel> {
+        KvClient::new(self.channels[index].clone()).max_decoding_message_size(usize::MAX)
     }
 
     pub fn cluster(&self) -> ClusterClient<Channel> {
         ClusterClient::new(self.channels[0].clone())
     }
 
-    pub fn maintenance(&self, place: usize) -> MaintenanceClient<Channel> {
-        MaintenanceClient::new(self.channels[place].clone())
+    pub fn maintenance(&self, index: usize) -> MaintenanceClient<Channel> {
+        MaintenanceClient::new(self.channels[index].clone())
     }
 
-    pub async fn status(&self, place: usize) -> Result<pb::StatusResponse, Status> {
-        let mut maintenance = self.maintenance(place);
-        within(ATTEMPT, maintenance.status(pb::StatusRequest {})).await
+    pub async fn status(&self, index: usize) -> Result<pb::StatusResponse, Status> {
+        let mut maintenance = self.maintenance(index);
+        with_timeout(ATTEMPT_TIMEOUT, maintenance.status(pb::StatusRequest {})).await
     }
 
     /// Writes a key, failing over until a member accepts it. Returns the revision and the number of
@@ -97,56 +97,57 @@ impl Client {
             let mut attempts = 0;
             loop {
                 attempts += 1;
-                let place = self.next.load(Ordering::Relaxed) % self.channels.len();
-                let failure = match within(ATTEMPT, self.kv(place).put(put(key, value))).await {
-                    Ok(answer) => return (answer.header.expect("a header").revision, attempts),
+                let index = self.next.load(Ordering::Relaxed) % self.channels.len();
+                let failure = match with_timeout(ATTEMPT_TIMEOUT, self.kv(index).put(put(key, value))).await {
+                    Ok(response) => return (response.header.expect("a header").revision, attempts),
                     Err(status) => status,
                 };
-                println!("{key}, attempt {attempts}, at member {place}: {failure}");
+                println!("{key}, attempt {attempts}, at member {index}: {failure}");
                 self.next.fetch_add(1, Ordering::Relaxed);
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_PAUSE).await;
             }
         };
-        tokio::time::timeout(PATIENCE, writing).await.unwrap_or_else(|_| panic!("{key} could not be written"))
+        tokio::time::timeout(WAIT_TIMEOUT, writing).await.unwrap_or_else(|_| panic!("{key} could not be written"))
     }
 
-    /// Reads all keys linearizably from the member at index `place`. Also returns the revision.
-    pub async fn all(&self, place: usize) -> Result<(BTreeMap<String, String>, i64), Status> {
-        let answer = within(ATTEMPT, self.kv(place).range(range("\0", "\0"))).await?;
-        let kvs = answer.kvs.iter().map(|kv| (text(kv.key()), text(kv.value()))).collect();
-        Ok((kvs, answer.header.expect("a header").revision))
+    /// Reads all keys linearizably from the member at index `index`. Also returns the revision.
+    pub async fn all(&self, index: usize) -> Result<(BTreeMap<String, String>, i64), Status> {
+        let response = with_timeout(ATTEMPT_TIMEOUT, self.kv(index).range(range("\0", "\0"))).await?;
+        let kvs = response.kvs.iter().map(|kv| (text(kv.key()), text(kv.value()))).collect();
+        Ok((kvs, response.header.expect("a header").revision))
     }
 
-    /// Reads one key linearizably from the member at index `place`.
-    pub async fn get(&self, place: usize, key: &str) -> Result<Option<String>, Status> {
-        let answer = within(ATTEMPT, self.kv(place).range(range(key, ""))).await?;
-        Ok(answer.kvs.first().map(|kv| text(kv.value())))
+    /// Reads one key linearizably from the member at index `index`.
+    pub async fn get(&self, index: usize, key: &str) -> Result<Option<String>, Status> {
+        let response = with_timeout(ATTEMPT_TIMEOUT, self.kv(index).range(range(key, ""))).await?;
+        Ok(response.kvs.first().map(|kv| text(kv.value())))
     }
 
     /// Returns the member list from the first member.
     pub async fn members(&self) -> Result<Vec<pb::Member>, Status> {
         let mut cluster = self.cluster();
-        let answer = within(ATTEMPT, cluster.member_list(pb::MemberListRequest { linearizable: true })).await?;
-        Ok(answer.members)
+        let response =
+            with_timeout(ATTEMPT_TIMEOUT, cluster.member_list(pb::MemberListRequest { linearizable: true })).await?;
+        Ok(response.members)
     }
 }
 
 /// Awaits `call` and fails with `DeadlineExceeded` after `deadline`.
-pub async fn within<T>(
+pub async fn with_timeout<T>(
     deadline: Duration,
     call: impl Future<Output = Result<tonic::Response<T>, Status>>,
 ) -> Result<T, Status> {
     match tokio::time::timeout(deadline, call).await {
-        Ok(answer) => answer.map(tonic::Response::into_inner),
+        Ok(response) => response.map(tonic::Response::into_inner),
         Err(_) => Err(Status::deadline_exceeded("the client waits no longer")),
     }
 }
 
 /// Requests the member list from a peer port without claiming to be a member.
-pub async fn ask_peer(route: &Route, url: &str) -> Result<MembersResponse, Status> {
+pub async fn members_from_peer_port(route: &Route, url: &str) -> Result<MembersResponse, Status> {
     let mut client = PeerClient::new(route.channel(url));
     let request = MembersRequest { envelope: Some(Envelope::default()), linearizable: false };
-    within(ATTEMPT, client.members(request)).await
+    with_timeout(ATTEMPT_TIMEOUT, client.members(request)).await
 }
 
 /// A background task that writes sequential keys until stopped.
@@ -193,8 +194,8 @@ impl Writer {
     }
 
     /// Waits until `more` additional writes have been acknowledged.
-    pub async fn writes(&self, more: usize) {
-        await_more(&self.acknowledged, more, &self.task).await;
+    pub async fn wait_for_writes(&self, more: usize) {
+        wait_for_acknowledgements(&self.acknowledged, more, &self.task).await;
     }
 
     /// Stops the writer and returns its result.
@@ -205,35 +206,36 @@ impl Writer {
 }
 
 /// Asserts that every member has all acknowledged writes and that their KV hashes match.
-pub async fn assert_same(members: &[Member], acknowledged: &BTreeMap<String, String>) {
+pub async fn assert_replicated(members: &[Member], acknowledged: &BTreeMap<String, String>) {
     let client = Client::of(members);
     let mut hashes = Vec::new();
     let mut at = i64::MAX;
-    for (place, member) in members.iter().enumerate() {
-        let (found, revision) = client.all(place).await.unwrap_or_else(|error| panic!("{}: {error}", member.name));
+    for (index, member) in members.iter().enumerate() {
+        let (found, revision) = client.all(index).await.unwrap_or_else(|error| panic!("{}: {error}", member.name));
         // Writes may be in progress, so compare hashes at the lowest revision seen.
         at = at.min(revision);
         for (key, value) in acknowledged {
             assert_eq!(found.get(key), Some(value), "{key}, acknowledged, at {}", member.name);
         }
     }
-    for place in 0..members.len() {
-        let mut maintenance = client.maintenance(place);
-        let hash = within(ATTEMPT, maintenance.hash_kv(pb::HashKvRequest { revision: at })).await.unwrap();
+    for index in 0..members.len() {
+        let mut maintenance = client.maintenance(index);
+        let hash =
+            with_timeout(ATTEMPT_TIMEOUT, maintenance.hash_kv(pb::HashKvRequest { revision: at })).await.unwrap();
         hashes.push((hash.hash, hash.hash_revision));
     }
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:x?}");
 }
 
 /// A background writer that opens a new connection for every write and never retries.
-pub struct Renewing {
+pub struct ReconnectingWriter {
     route: Arc<Mutex<Route>>,
     done: Arc<AtomicBool>,
     acknowledged: Arc<AtomicUsize>,
     task: JoinHandle<BTreeMap<String, String>>,
 }
 
-impl Renewing {
+impl ReconnectingWriter {
     pub fn start(members: &[Member], route: &Route) -> Self {
         let route = Arc::new(Mutex::new(route.clone()));
         let (done, acknowledged) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
@@ -248,7 +250,7 @@ impl Renewing {
                     }
                     let channel = route.lock().channel(url);
                     let (key, value) = (format!("renewing/{number:06}"), number.to_string());
-                    within(ATTEMPT, KvClient::new(channel).put(put(&key, &value))).await.unwrap();
+                    with_timeout(ATTEMPT_TIMEOUT, KvClient::new(channel).put(put(&key, &value))).await.unwrap();
                     written.insert(key, value);
                     acknowledged.store(number + 1, Ordering::Relaxed);
                 }
@@ -259,13 +261,13 @@ impl Renewing {
     }
 
     /// Uses `route` for all subsequent writes.
-    pub fn turn_to(&self, route: &Route) {
+    pub fn set_route(&self, route: &Route) {
         *self.route.lock() = route.clone();
     }
 
     /// Waits until `more` additional writes have been acknowledged.
-    pub async fn writes(&self, more: usize) {
-        await_more(&self.acknowledged, more, &self.task).await;
+    pub async fn wait_for_writes(&self, more: usize) {
+        wait_for_acknowledgements(&self.acknowledged, more, &self.task).await;
     }
 
     /// Stops the writer and returns the acknowledged writes.
@@ -275,7 +277,7 @@ impl Renewing {
     }
 }
 
-async fn await_more<T>(acknowledged: &AtomicUsize, more: usize, task: &JoinHandle<T>) {
+async fn wait_for_acknowledgements<T>(acknowledged: &AtomicUsize, more: usize, task: &JoinHandle<T>) {
     let enough = acknowledged.load(Ordering::Relaxed) + more;
     until("more writes", || async {
         assert!(!task.is_finished(), "the writer failed");

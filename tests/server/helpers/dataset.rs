@@ -9,7 +9,7 @@ use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;
-use test_support::command::text;
+use test_support::command::stdout_of;
 use test_support::member::Member;
 use test_support::port::free_url;
 use tonic::transport::Channel;
@@ -18,18 +18,18 @@ use crate::helpers::clients::Connect;
 
 pub const LEASE: i64 = 0x1234;
 pub const LEASE_TTL: i64 = 600;
-pub const BUMP: i64 = 1_000_000_000;
+pub const REVISION_BUMP: i64 = 1_000_000_000;
 pub const BIG_BYTES: usize = 300_000;
 
 /// The client-visible state that a restore or migration must preserve.
 #[derive(Debug, PartialEq)]
-pub struct Seen {
+pub struct StoreState {
     pub revision: i64,
     pub compact_revision: i64,
     /// The HashKV result and all keys at each revision since the last compaction. The hash is
     /// omitted at the compact revision unless that is the latest one, because etcd returns a cached
     /// pre-compaction hash there until it restarts.
-    pub past: Vec<(i64, Option<u32>, Vec<Record>)>,
+    pub history: Vec<(i64, Option<u32>, Vec<Record>)>,
     /// The ID, granted TTL and attached keys of each lease.
     pub leases: Vec<(i64, i64, Vec<Vec<u8>>)>,
     pub alarms: Vec<pb::AlarmMember>,
@@ -77,7 +77,7 @@ impl StoreClient {
     }
 
     /// Creates a user with the root role and enables auth.
-    pub async fn let_in_only(&self, name: &str, password: &str) {
+    pub async fn enable_auth(&self, name: &str, password: &str) {
         let mut auth = AuthClient::new(self.0.clone());
         let (name, password) = (name.to_owned(), password.to_owned());
         let user = pb::AuthUserAddRequest { name: name.clone(), password, ..Default::default() };
@@ -122,29 +122,29 @@ impl StoreClient {
         self.maintenance().alarm(alarm).await.unwrap();
     }
 
-    pub async fn see(&self) -> Seen {
+    pub async fn read_state(&self) -> StoreState {
         let newest = self.all_at(0).await.unwrap().header.unwrap().revision;
         let hash = |revision| async move {
             self.maintenance().hash_kv(pb::HashKvRequest { revision }).await.unwrap().into_inner()
         };
         let compact_revision = hash(0).await.compact_revision;
-        let mut past = Vec::new();
+        let mut history = Vec::new();
         for revision in compact_revision.max(1)..=newest {
             let is_settled = revision > compact_revision || revision == newest;
             let hash = if is_settled { Some(hash(revision).await.hash) } else { None };
-            past.push((revision, hash, self.all_at(revision).await.unwrap().kvs));
+            history.push((revision, hash, self.all_at(revision).await.unwrap().kvs));
         }
         let mut leases = Vec::new();
         for lease in self.lease().lease_leases(pb::LeaseLeasesRequest {}).await.unwrap().into_inner().leases {
-            let ask = pb::LeaseTimeToLiveRequest { id: lease.id, keys: true };
-            let found = self.lease().lease_time_to_live(ask).await.unwrap().into_inner();
+            let request = pb::LeaseTimeToLiveRequest { id: lease.id, keys: true };
+            let found = self.lease().lease_time_to_live(request).await.unwrap().into_inner();
             let mut keys: Vec<_> = found.keys.iter().map(|key| key.to_vec()).collect();
             keys.sort();
             leases.push((found.id, found.granted_ttl, keys));
         }
         leases.sort();
         let alarms = self.maintenance().alarm(pb::AlarmRequest::default()).await.unwrap().into_inner().alarms;
-        Seen { revision: newest, compact_revision, past, leases, alarms }
+        StoreState { revision: newest, compact_revision, history, leases, alarms }
     }
 
     pub async fn term(&self) -> u64 {
@@ -152,7 +152,7 @@ impl StoreClient {
     }
 
     /// Disarms the fixture's alarm and asserts that the next write gets `revision + 1`.
-    pub async fn goes_on_behind(&self, revision: i64) {
+    pub async fn assert_continues_after(&self, revision: i64) {
         let alarm = pb::AlarmRequest {
             action: pb::alarm_request::AlarmAction::Deactivate.into(),
             member_id: 7,
@@ -163,21 +163,21 @@ impl StoreClient {
     }
 }
 
-/// Asserts that `seen` contains the fixture's compaction, leases and alarm.
-pub fn expect_everything(seen: &Seen) {
-    assert!(seen.compact_revision > 40 && seen.revision > seen.compact_revision + 10, "{seen:?}");
-    assert_eq!(seen.leases, [(77, 300, vec![]), (LEASE, LEASE_TTL, vec![b"/leased/two".to_vec()])]);
-    assert_eq!(seen.alarms.len(), 1);
+/// Asserts that `state` contains the fixture's compaction, leases and alarm.
+pub fn assert_has_dataset(state: &StoreState) {
+    assert!(state.compact_revision > 40 && state.revision > state.compact_revision + 10, "{state:?}");
+    assert_eq!(state.leases, [(77, 300, vec![]), (LEASE, LEASE_TTL, vec![b"/leased/two".to_vec()])]);
+    assert_eq!(state.alarms.len(), 1);
 }
 
 /// Restores `file` with `etcdutl snapshot restore` and starts etcd on the result.
-pub async fn restored_etcd(peers: &Path, file: &str, dir: &str, more: &[&str]) -> Member {
+pub async fn restored_etcd(etcd_tools: &Path, file: &str, dir: &str, more: &[&str]) -> Member {
     let peer = free_url();
     let cluster = format!("default={peer}");
     let args = ["snapshot", "restore", file, "--data-dir", dir, "--initial-cluster", &cluster];
     let args = [&args[..], &["--initial-advertise-peer-urls", &peer], more].concat();
-    text(peers.join("etcdutl"), &args);
-    let etcd = Member::on_data_dir(peers.join("etcd"), dir).with_peer_url(&peer).started().await;
+    stdout_of(etcd_tools.join("etcdutl"), &args);
+    let etcd = Member::on_data_dir(etcd_tools.join("etcd"), dir).with_peer_url(&peer).started().await;
     assert_eq!(etcd.peer_url, peer);
     etcd
 }

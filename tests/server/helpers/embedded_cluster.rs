@@ -31,7 +31,7 @@ pub fn id(server: &Server) -> u64 {
     server.node().status().member_id
 }
 
-pub async fn leader_at(servers: &[Server]) -> usize {
+pub async fn leader_index(servers: &[Server]) -> usize {
     loop {
         // On a busy machine a member may briefly have no leader.
         let Some(leader) = servers[0].node().status().leader else {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kelson::proto::{etcdserverpb as pb, mvccpb};
 use pb::request_op::Request;
-use test_support::wait::PATIENCE;
+use test_support::wait::WAIT_TIMEOUT;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Response, Status, Streaming};
@@ -41,7 +41,7 @@ pub fn op(request: Request) -> pb::RequestOp {
 }
 
 /// A transaction without compares.
-pub fn then(success: Vec<pb::RequestOp>) -> pb::TxnRequest {
+pub fn unconditional_txn(success: Vec<pb::RequestOp>) -> pb::TxnRequest {
     pb::TxnRequest { success, ..Default::default() }
 }
 
@@ -112,7 +112,7 @@ impl<Q: Send + 'static, A: Send + 'static> Duplex<Q, A> {
 
     /// Returns the next response, or `None` at the end of the stream.
     pub async fn next(&mut self) -> Option<Result<A, Status>> {
-        tokio::time::timeout(PATIENCE, self.answers.recv()).await.expect("an answer in time")
+        tokio::time::timeout(WAIT_TIMEOUT, self.answers.recv()).await.expect("an answer in time")
     }
 
     /// Half-closes the stream and returns the remaining responses.
@@ -120,7 +120,7 @@ impl<Q: Send + 'static, A: Send + 'static> Duplex<Q, A> {
         let Self { requests, mut answers } = self;
         drop(requests);
         let mut rest = Vec::new();
-        while let Some(answer) = tokio::time::timeout(PATIENCE, answers.recv()).await.expect("an end in time") {
+        while let Some(answer) = tokio::time::timeout(WAIT_TIMEOUT, answers.recv()).await.expect("an end in time") {
             rest.push(answer);
         }
         rest
@@ -129,12 +129,12 @@ impl<Q: Send + 'static, A: Send + 'static> Duplex<Q, A> {
 
 /// Returns the status code and message of a result that must be an error.
 #[track_caller]
-pub fn refusal<T: std::fmt::Debug>(result: Result<T, Status>) -> (Code, String) {
+pub fn error_of<T: std::fmt::Debug>(result: Result<T, Status>) -> (Code, String) {
     let status = result.expect_err("a refusal");
     (status.code(), status.message().to_owned())
 }
 
-/// Builds an expected value to compare with the result of [`refusal`].
-pub fn refused(code: Code, text: &str) -> (Code, String) {
+/// Builds an expected value to compare with the result of [`error_of`].
+pub fn grpc_error(code: Code, text: &str) -> (Code, String) {
     (code, text.to_owned())
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use kelson::proto::etcdserverpb as pb;
 use test_support::command::run;
 use test_support::member::{Member, start_all};
-use test_support::wait::PATIENCE;
+use test_support::wait::WAIT_TIMEOUT;
 
 use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
@@ -25,21 +25,21 @@ pub async fn leader(members: &[Member]) -> usize {
             let statuses = members.iter().map(async |member| member.client().status(0).await.ok());
             let statuses: Option<Vec<pb::StatusResponse>> =
                 futures_util::future::join_all(statuses).await.into_iter().collect();
-            let place = statuses.and_then(|statuses| {
+            let index = statuses.and_then(|statuses| {
                 let mut ids = statuses.iter().map(|status| status.header.as_ref().expect("a header").member_id);
                 ids.position(|id| statuses.iter().all(|status| status.leader == id))
             });
-            match place {
-                Some(place) => return place,
+            match index {
+                Some(index) => return index,
                 None => tokio::time::sleep(Duration::from_millis(50)).await,
             }
         }
     };
-    tokio::time::timeout(PATIENCE, agreed).await.expect("one leader in the end")
+    tokio::time::timeout(WAIT_TIMEOUT, agreed).await.expect("one leader in the end")
 }
 
 /// Runs `kelson` with arguments that must fail and returns its stderr.
-pub fn refusal(args: &[&str]) -> String {
+pub fn stderr_of_failure(args: &[&str]) -> String {
     let output = run(KELSON, args);
     assert!(!output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stdout));
     String::from_utf8(output.stderr).unwrap()

@@ -16,7 +16,7 @@ use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;
 use pb::watch_client::WatchClient;
 use test_support::member::Member;
-use test_support::wait::PATIENCE;
+use test_support::wait::WAIT_TIMEOUT;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
@@ -110,8 +110,8 @@ impl TestServer {
 
     /// Writes a key and returns the new revision.
     pub async fn put(&self, key: &str, value: &str) -> i64 {
-        let answer = self.kv().put(put(key, value)).await.expect("a put").into_inner();
-        answer.header.expect("a header").revision
+        let response = self.kv().put(put(key, value)).await.expect("a put").into_inner();
+        response.header.expect("a header").revision
     }
 
     /// Reads a range.
@@ -121,8 +121,8 @@ impl TestServer {
 
     /// Returns the value of `key`, if it exists.
     pub async fn get(&self, key: &str) -> Option<String> {
-        let answer = self.range(range(key, "")).await;
-        answer.kvs.first().map(|kv| text(kv.value()))
+        let response = self.range(range(key, "")).await;
+        response.kvs.first().map(|kv| text(kv.value()))
     }
 
     /// Returns the keys in a range as strings.
@@ -140,15 +140,15 @@ async fn connect(endpoint: &str) -> Channel {
     let connected = async {
         loop {
             if let Ok(channel) = endpoint.connect().await {
-                let answer = MaintenanceClient::new(channel.clone()).status(pb::StatusRequest {}).await;
+                let response = MaintenanceClient::new(channel.clone()).status(pb::StatusRequest {}).await;
                 // With auth enabled, a ready member rejects anonymous requests with
                 // `InvalidArgument`.
-                if answer.map_or_else(|status| status.code() == Code::InvalidArgument, |_| true) {
+                if response.map_or_else(|status| status.code() == Code::InvalidArgument, |_| true) {
                     return channel;
                 }
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, connected).await.expect("the member answers")
+    tokio::time::timeout(WAIT_TIMEOUT, connected).await.expect("the member answers")
 }

@@ -8,29 +8,29 @@ use std::process::Command;
 use kelson::Config;
 use serde_json::Value;
 
-use crate::api::gateway::ask;
+use crate::api::gateway::http_request;
 use crate::helpers::test_server::TestServer;
 
 /// Fields excluded from the comparison. They vary between runs (lease TTLs restart, for example),
 /// and older releases duplicate the message in `error`.
-const PASSING: [&str; 5] = ["raft_term", "TTL", "token", "error", "clientURLs"];
+const VOLATILE_FIELDS: [&str; 5] = ["raft_term", "TTL", "token", "error", "clientURLs"];
 
-fn settle(answer: &mut Value) {
-    match answer {
+fn normalize(response: &mut Value) {
+    match response {
         Value::Object(fields) => {
-            fields.retain(|name, _| !PASSING.contains(&name.as_str()));
+            fields.retain(|name, _| !VOLATILE_FIELDS.contains(&name.as_str()));
             // Leases that expire at the same time are listed in any order.
             if let Some(Value::Array(leases)) = fields.get_mut("leases") {
                 leases.sort_by_key(Value::to_string);
             }
-            fields.values_mut().for_each(settle);
+            fields.values_mut().for_each(normalize);
         }
-        Value::Array(list) => list.iter_mut().for_each(settle),
+        Value::Array(list) => list.iter_mut().for_each(normalize),
         _ => {}
     }
 }
 
-async fn take_over(name: &str) {
+async fn assert_imports(name: &str) {
     let fixture = format!("tests/fixtures/etcd-{name}");
     let data = tempfile::tempdir().unwrap();
     let archive = format!("{fixture}.tar.gz");
@@ -45,15 +45,15 @@ async fn take_over(name: &str) {
         let request = format!("POST /v3/{}", line["ask"].as_str().unwrap());
         let shown = [("authorization", &*token)];
         let shown = &shown[..usize::from(!token.is_empty())];
-        let (_, answer) = ask(&member, &request, shown, &line["body"].to_string()).await;
-        let mut answer: Value = serde_json::from_str(&answer).unwrap();
-        if let Some(given) = answer["token"].as_str() {
+        let (_, response) = http_request(&member, &request, shown, &line["body"].to_string()).await;
+        let mut response: Value = serde_json::from_str(&response).unwrap();
+        if let Some(given) = response["token"].as_str() {
             token = given.to_owned();
         }
-        settle(&mut answer);
-        settle(&mut line["answer"]);
-        if answer != line["answer"] {
-            writeln!(told, "{request} {}\n  etcd:   {}\n  kelson: {answer}", line["body"], line["answer"]).unwrap();
+        normalize(&mut response);
+        normalize(&mut line["answer"]);
+        if response != line["answer"] {
+            writeln!(told, "{request} {}\n  etcd:   {}\n  kelson: {response}", line["body"], line["answer"]).unwrap();
         }
     }
     member.shutdown().await;
@@ -63,7 +63,7 @@ async fn take_over(name: &str) {
 #[tokio::test]
 async fn imports_directory_of_cleanly_stopped_etcd() {
     for release in ["3.4.23", "3.5.1", "3.6.17"] {
-        take_over(&format!("{release}-stopped")).await;
+        assert_imports(&format!("{release}-stopped")).await;
     }
 }
 
@@ -71,7 +71,7 @@ async fn imports_directory_of_cleanly_stopped_etcd() {
 #[tokio::test]
 async fn imports_directory_of_killed_etcd() {
     for release in ["3.4.23", "3.5.1", "3.6.17"] {
-        take_over(&format!("{release}-killed")).await;
+        assert_imports(&format!("{release}-killed")).await;
     }
 }
 
@@ -80,6 +80,6 @@ async fn imports_directory_of_killed_etcd() {
 #[tokio::test]
 async fn imports_directory_restored_by_etcd_tools() {
     for release in ["3.4.23", "3.5.1", "3.6.17"] {
-        take_over(&format!("{release}-restored")).await;
+        assert_imports(&format!("{release}-restored")).await;
     }
 }

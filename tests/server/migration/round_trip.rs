@@ -4,8 +4,8 @@
 use std::path::Path;
 
 use serde_json::Value;
-use test_support::command::{run, text};
-use test_support::etcd::peers;
+use test_support::command::{run, stdout_of};
+use test_support::etcd::etcd_dir;
 use test_support::member::Member;
 use test_support::port::free_url;
 use test_support::scratch::Scratch;
@@ -26,7 +26,7 @@ struct Etcdctl<'a> {
 
 /// The state that each migration must preserve.
 #[derive(Debug, PartialEq)]
-struct Held {
+struct PreservedState {
     /// The hash, hash revision and compact revision at each revision after the compaction.
     hashes: Vec<[i64; 3]>,
     keys: Value,
@@ -38,14 +38,17 @@ struct Held {
 
 impl Etcdctl<'_> {
     fn root(&self, args: &[&str]) -> String {
-        text(self.peers.join("etcdctl"), &[&["--endpoints", &self.member.client_url, "--user", ROOT], args].concat())
+        stdout_of(
+            self.peers.join("etcdctl"),
+            &[&["--endpoints", &self.member.client_url, "--user", ROOT], args].concat(),
+        )
     }
 
     fn json(&self, args: &[&str]) -> Value {
         serde_json::from_str(&self.root(&[args, &["-w", "json"]].concat())).unwrap()
     }
 
-    fn may(&self, args: &[&str]) -> bool {
+    fn is_permitted(&self, args: &[&str]) -> bool {
         run(self.peers.join("etcdctl"), &[&["--endpoints", &self.member.client_url], args].concat()).status.success()
     }
 
@@ -58,17 +61,23 @@ impl Etcdctl<'_> {
         self.root(&["role", "grant-permission", name, "readwrite", &prefix, "--prefix"]);
         self.root(&["user", "grant-role", name, name]);
         let lease = format!("{:x}", self.json(&["lease", "grant", "900"])["ID"].as_i64().unwrap());
-        assert!(self.may(&["--user", &user, "put", &format!("{prefix}leased"), name, "--lease", &lease]));
-        assert!(self.may(&["--user", FIRST, "put", "/first/last", name]), "his password and his rights are there");
-        assert!(!self.may(&["--user", FIRST, "put", "/other", name]) && !self.may(&["get", "/first/last"]));
+        assert!(self.is_permitted(&["--user", &user, "put", &format!("{prefix}leased"), name, "--lease", &lease]));
+        assert!(
+            self.is_permitted(&["--user", FIRST, "put", "/first/last", name]),
+            "the password and permissions are preserved"
+        );
+        assert!(
+            !self.is_permitted(&["--user", FIRST, "put", "/other", name])
+                && !self.is_permitted(&["get", "/first/last"])
+        );
         self.root(&["put", "/gone", name]);
         self.root(&["del", "/gone"]);
     }
 
-    fn held(&self) -> Held {
+    fn read_state(&self) -> PreservedState {
         let hash = |revision: i64| {
-            let answer = self.json(&["endpoint", "hashkv", "--rev", &revision.to_string()]);
-            ["hash", "hash_revision", "compact_revision"].map(|name| answer[0]["HashKV"][name].as_i64().unwrap())
+            let response = self.json(&["endpoint", "hashkv", "--rev", &revision.to_string()]);
+            ["hash", "hash_revision", "compact_revision"].map(|name| response[0]["HashKV"][name].as_i64().unwrap())
         };
         let [_, newest, compacted] = hash(0);
         let mut ids: Vec<_> = self.root(&["lease", "list"]).lines().skip(1).map(str::to_owned).collect();
@@ -81,7 +90,7 @@ impl Etcdctl<'_> {
         for kind in ["user", "role"] {
             auth.extend(self.root(&[kind, "list"]).lines().map(|name| self.root(&[kind, "get", name])));
         }
-        Held {
+        PreservedState {
             hashes: (compacted + 1..=newest).map(hash).collect(),
             keys: self.json(&["get", "", "--prefix"])["kvs"].take(),
             leases: ids.iter().map(lease).collect(),
@@ -92,7 +101,7 @@ impl Etcdctl<'_> {
 
 #[tokio::test]
 async fn etcd_kelson_round_trip_preserves_all_state() {
-    let Some(peers) = peers() else { return };
+    let Some(peers) = etcd_dir() else { return };
     let (scratch, peers, peer) = (Scratch::new(), peers.as_path(), free_url());
     let [first, back, file, last] = ["first", "back", "s.db", "last"].map(|name| scratch.path(name));
     // Use cheap password hashes, because every etcdctl call authenticates.
@@ -109,18 +118,18 @@ async fn etcd_kelson_round_trip_preserves_all_state() {
     let member = start(&etcd, &first, &[]).await;
     let client = member.connect().await;
     client.fill().await;
-    client.goes_on_behind(client.see().await.revision).await;
+    client.assert_continues_after(client.read_state().await.revision).await;
     client.delete("/after", "").await;
-    client.let_in_only("root", "secret").await;
+    client.enable_auth("root", "secret").await;
     let etcdctl = Etcdctl { peers, member: &member };
     etcdctl.add("first");
-    let mut held = etcdctl.held();
+    let mut held = etcdctl.read_state();
     assert!(held.hashes.len() > 20 && held.leases.iter().any(|[id, ..]| *id == LEASE), "{held:?}");
     let mut goes_on = |member: &Member, name: &str| {
         let etcdctl = Etcdctl { peers, member };
-        assert_eq!(etcdctl.held(), held, "before {name} is added");
+        assert_eq!(etcdctl.read_state(), held, "before {name} is added");
         etcdctl.add(name);
-        held = etcdctl.held();
+        held = etcdctl.read_state();
     };
 
     // Kill etcd, so that its latest writes are only in its WAL.
@@ -129,13 +138,13 @@ async fn etcd_kelson_round_trip_preserves_all_state() {
     goes_on(&member, "second");
 
     drop(member);
-    text(KELSON, &[&["export", "etcd-data-dir", &first, "--data-dir", &back], &who[..]].concat());
+    stdout_of(KELSON, &[&["export", "etcd-data-dir", &first, "--data-dir", &back], &who[..]].concat());
     let member = start(&etcd, &back, &[]).await;
     goes_on(&member, "third");
 
     Etcdctl { peers, member: &member }.root(&["snapshot", "save", &file]);
     drop(member);
-    text(KELSON, &[&["restore", &file, "--data-dir", &last], &who[..]].concat());
+    stdout_of(KELSON, &[&["restore", &file, "--data-dir", &last], &who[..]].concat());
     let member = start(kelson, &last, &who).await;
     goes_on(&member, "fourth");
     assert_eq!((held.leases.len(), held.auth.len()), (2 + 4, 1 + 2 * 5), "{held:?}");

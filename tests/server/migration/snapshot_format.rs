@@ -11,8 +11,8 @@ use kelson::internal::storage::etcd_snapshot::{
 };
 use kelson::proto::leasepb::Lease;
 use kelson::proto::{Put, Record};
-use test_support::command::text;
-use test_support::etcd::peers;
+use test_support::command::stdout_of;
+use test_support::etcd::etcd_dir;
 
 use crate::helpers::dataset::restored_etcd;
 
@@ -20,11 +20,11 @@ const KEYS: i64 = 2000;
 const LEASE: i64 = 0x1234;
 const LEASE_TTL: i64 = 600;
 /// Revision of the last record. The puts start at revision 2 and are followed by one delete.
-const LAST: i64 = KEYS + 2;
+const LAST_REVISION: i64 = KEYS + 2;
 const BIG_BYTES: usize = 300_000;
 
 fn json(program: &Path, args: &[&str]) -> serde_json::Value {
-    serde_json::from_str(&text(program, args)).unwrap()
+    serde_json::from_str(&stdout_of(program, args)).unwrap()
 }
 
 fn key(main: i64) -> String {
@@ -47,13 +47,13 @@ fn records() -> Vec<(RevisionKey, Record)> {
         });
         (RevisionKey { main, sub: 0, tombstone: false }, record)
     };
-    let mut records: Vec<_> = (2..LAST).map(put).collect();
+    let mut records: Vec<_> = (2..LAST_REVISION).map(put).collect();
     let tombstone = Record::put(Put { key: key(3).as_bytes(), ..Put::default() });
-    records.push((RevisionKey { main: LAST, sub: 0, tombstone: true }, tombstone));
+    records.push((RevisionKey { main: LAST_REVISION, sub: 0, tombstone: true }, tombstone));
     records
 }
 
-fn write_ours(path: &Path) {
+fn write_kelson_snapshot(path: &Path) {
     let mut writer = SnapshotWriter::create(path).unwrap();
     writer.start_bucket(Bucket::Key).unwrap();
     for (revision, record) in records() {
@@ -77,38 +77,38 @@ fn write_ours(path: &Path) {
 
 #[tokio::test]
 async fn snapshot_round_trips_through_etcd() {
-    let Some(peers) = peers() else { return };
-    let (etcdctl, etcdutl) = (peers.join("etcdctl"), peers.join("etcdutl"));
+    let Some(etcd_tools) = etcd_dir() else { return };
+    let (etcdctl, etcdutl) = (etcd_tools.join("etcdctl"), etcd_tools.join("etcdutl"));
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     let (ours, data, theirs) = (path("ours"), path("data"), path("theirs"));
-    write_ours(Path::new(&ours));
+    write_kelson_snapshot(Path::new(&ours));
 
     let status = json(&etcdutl, &["snapshot", "status", &ours, "-w", "json"]);
-    assert_eq!(status["revision"], LAST);
+    assert_eq!(status["revision"], LAST_REVISION);
     assert_eq!(status["totalKey"], KEYS - 1, "keys that live");
     assert_eq!(status["version"], STORAGE_VERSION);
 
-    let etcd = restored_etcd(&peers, &ours, &data, &[]).await;
+    let etcd = restored_etcd(&etcd_tools, &ours, &data, &[]).await;
     let with_endpoint = |args: &[&str]| {
         let mut all = vec!["--endpoints", &etcd.client_url];
         all.extend_from_slice(args);
-        text(&etcdctl, &all)
+        stdout_of(&etcdctl, &all)
     };
 
     let all = with_endpoint(&["get", "/registry/", "--prefix", "--keys-only", "-w", "json"]);
     let all: serde_json::Value = serde_json::from_str(&all).unwrap();
-    assert_eq!(all["header"]["revision"], LAST);
+    assert_eq!(all["header"]["revision"], LAST_REVISION);
     assert_eq!(all["count"], KEYS - 1);
     assert_eq!(with_endpoint(&["get", &key(77), "--print-value-only"]).len(), BIG_BYTES + 1);
     assert_eq!(with_endpoint(&["get", &key(3)]), "");
-    let before = (LAST - 1).to_string();
+    let before = (LAST_REVISION - 1).to_string();
     assert!(with_endpoint(&["get", &key(3), "--rev", &before]).contains("value 3"));
     let lease = with_endpoint(&["lease", "timetolive", "1234", "--keys"]);
     assert!(lease.contains(&format!("granted with TTL({LEASE_TTL}s)")) && lease.contains(&key(5)), "{lease}");
     let put = with_endpoint(&["put", "after", "restore", "-w", "json"]);
     let put: serde_json::Value = serde_json::from_str(&put).unwrap();
-    assert_eq!(put["header"]["revision"], LAST + 1);
+    assert_eq!(put["header"]["revision"], LAST_REVISION + 1);
 
     with_endpoint(&["snapshot", "save", &theirs]);
     let reader = SnapshotReader::open(Path::new(&theirs)).unwrap();
@@ -116,7 +116,7 @@ async fn snapshot_round_trips_through_etcd() {
     let found: Vec<_> = reader.records().unwrap().map(Result::unwrap).collect();
     let (last, kept) = found.split_last().unwrap();
     assert_eq!(kept, records());
-    assert_eq!((last.0.main, last.1.key(), last.1.value()), (LAST + 1, &b"after"[..], &b"restore"[..]));
+    assert_eq!((last.0.main, last.1.key(), last.1.value()), (LAST_REVISION + 1, &b"after"[..], &b"restore"[..]));
     assert_eq!(reader.meta().unwrap().storage_version, STORAGE_VERSION);
     assert_eq!(reader.leases().unwrap()[0].id, LEASE);
     assert!(reader.bucket(Bucket::Kelson).unwrap().is_some(), "etcd keeps buckets that it does not know");

@@ -2,14 +2,14 @@
 
 use std::path::Path;
 
-use test_support::command::{run, text};
-use test_support::etcd::peers;
+use test_support::command::{run, stdout_of};
+use test_support::etcd::etcd_dir;
 use test_support::member::Member;
 use test_support::scratch::Scratch;
 
 use crate::helpers::KELSON;
 use crate::helpers::dataset::restored_etcd;
-use crate::helpers::processes::refusal;
+use crate::helpers::processes::stderr_of_failure;
 
 const FAST_HASHES: &[&str] = &["--bcrypt-cost=4"];
 const LOGIN: [&str; 3] = ["--user=root:secret", "--dial-timeout=1m", "--command-timeout=1m"];
@@ -28,11 +28,11 @@ impl Pair {
         let (file, restored) = (scratch.path("s.db"), scratch.path("target"));
         let source = Member::on_data_dir(KELSON, scratch.path("source")).with_flags(FAST_HASHES).started().await;
         ctl(&source, commands);
-        text(KELSON, &[&["snapshot", "save", &file, "--endpoints", &source.client_url][..], &LOGIN].concat());
+        stdout_of(KELSON, &[&["snapshot", "save", &file, "--endpoints", &source.client_url][..], &LOGIN].concat());
         let target = match etcd {
-            Some(peers) => restored_etcd(peers, &file, &restored, &[]).await,
+            Some(etcd_tools) => restored_etcd(etcd_tools, &file, &restored, &[]).await,
             None => {
-                text(KELSON, &["snapshot", "restore", &file, "--data-dir", &restored]);
+                stdout_of(KELSON, &["snapshot", "restore", &file, "--data-dir", &restored]);
                 Member::on_data_dir(KELSON, &restored).with_flags(FAST_HASHES).started().await
             }
         };
@@ -46,20 +46,20 @@ impl Pair {
 
     #[track_caller]
     fn assert_differs(&self, more: &[&str], difference: &str) {
-        let error = refusal(&self.finish(more));
+        let error = stderr_of_failure(&self.finish(more));
         assert!(error.contains(difference), "{error}");
     }
 
     #[track_caller]
     fn assert_finishes(&self, more: &[&str]) {
-        assert!(text(KELSON, &self.finish(more)).contains("Point the clients at the target"));
+        assert!(stdout_of(KELSON, &self.finish(more)).contains("Point the clients at the target"));
     }
 }
 
 fn ctl(member: &Member, commands: &[&str]) {
     for command in commands {
         let words: Vec<_> = command.split(' ').collect();
-        text(KELSON, &[&["ctl", "--endpoints", &member.client_url][..], &LOGIN, &words].concat());
+        stdout_of(KELSON, &[&["ctl", "--endpoints", &member.client_url][..], &LOGIN, &words].concat());
     }
 }
 
@@ -105,7 +105,7 @@ async fn different_changes_on_the_two_sides_are_listed() {
 #[tokio::test]
 async fn different_passwords_are_found_and_copied_on_request() {
     let users = ["user add root:secret", "user grant-role root root", "user add alice:old", "user add bob:his"];
-    let etcd = peers();
+    let etcd = etcd_dir();
     for etcd in [None].into_iter().chain(etcd.as_deref().map(Some)) {
         let pair = Pair::start(&users, etcd).await;
         ctl(&pair.source, &["auth enable"]);

@@ -5,16 +5,16 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 
 use test_support::member::Member;
-use test_support::wait::{PATIENCE, until};
+use test_support::wait::{WAIT_TIMEOUT, until};
 
 use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
-use crate::operations::status_page::page;
+use crate::operations::status_page::http_get;
 
 /// Starts `member` with a full socket as its stderr, and returns the reading end.
 fn start_blocked(member: &mut Member) -> UnixStream {
     let (reader, mut writer) = UnixStream::pair().unwrap();
-    reader.set_read_timeout(Some(PATIENCE)).unwrap();
+    reader.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     writer.set_nonblocking(true).unwrap();
     while writer.write(&[b'\n'; 1024]).is_ok() {}
     writer.set_nonblocking(false).unwrap();
@@ -40,7 +40,7 @@ async fn member_serves_while_its_log_is_blocked_and_writes_the_lines_later() {
     let compaction = kelson::proto::etcdserverpb::CompactionRequest { revision: 2, physical: true };
     member.client().kv(0).compact(compaction).await.unwrap();
     let is_counted = async || {
-        let (_, metrics) = page(&member.client_url, "/metrics").await;
+        let (_, metrics) = http_get(&member.client_url, "/metrics").await;
         metrics
             .lines()
             .any(|line| line.strip_prefix("kelson_log_dropped_lines_total ").is_some_and(|count| count != "0"))
@@ -55,6 +55,6 @@ async fn failed_start_exits_while_its_log_is_blocked() {
     let mut member = Member::new(KELSON, directory.path(), "a").with_flags(&[outputs]);
     std::fs::write(&member.data, "not a directory").unwrap();
     let _unread = start_blocked(&mut member);
-    let (code, log) = member.ended().await;
+    let (code, log) = member.wait_for_exit().await;
     assert!(code == Some(1) && log.contains("the member failed"), "{code:?}: {log}");
 }

@@ -14,7 +14,9 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Request};
 
 use crate::helpers::embedded_cluster::*;
-use crate::helpers::grpc::{Duplex, bytes, delete, delete_op, get_op, op, put, put_op, range, refusal, refused, then};
+use crate::helpers::grpc::{
+    Duplex, bytes, delete, delete_op, error_of, get_op, grpc_error, op, put, put_op, range, unconditional_txn,
+};
 use crate::helpers::test_server::TestServer;
 
 /// Scraped sample values, keyed by series: `name{label="value",…}`.
@@ -30,10 +32,10 @@ impl Scrape {
         let mut socket = TcpStream::connect(address).await.unwrap();
         let request = format!("GET /metrics HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
         socket.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        socket.read_to_string(&mut answer).await.unwrap();
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-        let samples = answer.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.rsplit_once(' '));
+        let mut response = String::new();
+        socket.read_to_string(&mut response).await.unwrap();
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        let samples = response.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.rsplit_once(' '));
         Self(samples.filter_map(|(series, value)| Some((series.to_owned(), value.parse().ok()?))).collect())
     }
 
@@ -49,7 +51,7 @@ impl Scrape {
 
 /// Metrics used by etcd-mixin and kube-prometheus (except peer metrics), plus others that operators
 /// commonly watch.
-const NEEDED: [&str; 47] = [
+const DASHBOARD_METRICS: [&str; 47] = [
     "etcd_cluster_version",
     "etcd_debugging_mvcc_compact_revision",
     "etcd_debugging_mvcc_current_revision",
@@ -112,7 +114,7 @@ async fn exports_all_metrics_used_by_dashboards() {
     member.put("k", "v").await;
     member.get("k").await;
     let scrape = Scrape::of(&member).await;
-    let missing: Vec<_> = NEEDED.iter().filter(|name| !scrape.has(name)).collect();
+    let missing: Vec<_> = DASHBOARD_METRICS.iter().filter(|name| !scrape.has(name)).collect();
     assert!(missing.is_empty(), "{missing:?}");
     for series in ["etcd_server_has_leader", "etcd_server_is_leader", "etcd_server_leader_changes_seen_total"] {
         assert_eq!(scrape.get(series), 1.0, "{series}");
@@ -134,13 +136,13 @@ async fn kv_and_lease_counters_match_etcd() {
     member.put("a", "1").await;
     member.put("a", "22").await;
     let no_lease = pb::PutRequest { lease: 7, ..put("b", "") };
-    assert_eq!(refusal(member.kv().put(no_lease).await).0, Code::NotFound);
+    assert_eq!(error_of(member.kv().put(no_lease).await).0, Code::NotFound);
     member.get("a").await;
     let future = pb::RangeRequest { revision: 99, ..range("a", "") };
-    assert_eq!(refusal(member.kv().range(future).await).0, Code::OutOfRange);
+    assert_eq!(error_of(member.kv().range(future).await).0, Code::OutOfRange);
     member.kv().delete_range(delete("a", "c")).await.unwrap();
-    member.kv().txn(then(vec![put_op("x", "1"), get_op("x"), delete_op("y", "")])).await.unwrap();
-    member.kv().txn(then(vec![get_op("x")])).await.unwrap();
+    member.kv().txn(unconditional_txn(vec![put_op("x", "1"), get_op("x"), delete_op("y", "")])).await.unwrap();
+    member.kv().txn(unconditional_txn(vec![get_op("x")])).await.unwrap();
     let lease = |id, ttl| pb::LeaseGrantRequest { id, ttl };
     member.lease().lease_grant(lease(5, 600)).await.unwrap();
     let kept = |id| pb::PutRequest { lease: id, ..put("leased", "") };
@@ -247,7 +249,7 @@ async fn client_requests_and_bytes_are_counted() {
     member.kv().put(named(b"3.7")).await.unwrap();
     member.kv().put(named(b"3.7")).await.unwrap();
     let not_text = member.kv().put(named(b"\xff\xfe")).await;
-    assert_eq!(refusal(not_text), refused(Code::InvalidArgument, "etcdserver: invalid client api version"));
+    assert_eq!(error_of(not_text), grpc_error(Code::InvalidArgument, "etcdserver: invalid client api version"));
     assert_eq!(member.get("k").await.map(|value| value.len()), Some(10_000));
     let after = Scrape::of(&member).await;
     let version = "etcd_server_client_requests_total{client_api_version=\"3.7\",type=\"unary\"}";
@@ -353,7 +355,7 @@ async fn size_in_use_reaches_quota_and_drops_after_compaction() {
                 ..Default::default()
             }))
         };
-        if let Err(refusal) = member.kv().txn(then((0..64).map(put).collect())).await {
+        if let Err(refusal) = member.kv().txn(unconditional_txn((0..64).map(put).collect())).await {
             break refusal;
         }
     };
@@ -418,7 +420,7 @@ async fn defragmentation_clears_the_reported_fragmentation() {
             scrape.get("etcd_mvcc_db_total_size_in_bytes") - scrape.get("etcd_mvcc_db_total_size_in_use_in_bytes");
         [status.db_size - status.db_size_in_use, free as i64]
     };
-    kv.txn(then((0..100).map(|key| put_op(&key.to_string(), "old")).collect())).await.unwrap();
+    kv.txn(unconditional_txn((0..100).map(|key| put_op(&key.to_string(), "old")).collect())).await.unwrap();
     server.node().storage().flusher.commit().await.unwrap();
 
     // One dead record is too little for the automatic garbage collection.
@@ -455,10 +457,10 @@ async fn disk_usage_metrics_match_du() {
         let lines = String::from_utf8(du.stdout).unwrap();
         let found: Vec<f64> = lines.lines().map(|line| line.split('\t').next().unwrap().parse().unwrap()).collect();
         let scrape = Scrape::at(&server.client_endpoint()).await;
-        let said = ["snapshot", "state", "log"].map(|part| scrape.get(&format!("kelson_disk_{part}_bytes")));
+        let output = ["snapshot", "state", "log"].map(|part| scrape.get(&format!("kelson_disk_{part}_bytes")));
         let [manifest, copy, state, log] = found[..] else { return false };
-        said[1] >= (VALUES * VALUE_BYTES) as f64
-            && [manifest + copy, state, log] == said.map(|bytes| (bytes / 1024.0).ceil())
+        output[1] >= (VALUES * VALUE_BYTES) as f64
+            && [manifest + copy, state, log] == output.map(|bytes| (bytes / 1024.0).ceil())
     })
     .await;
     server.shutdown().await;
@@ -473,13 +475,13 @@ async fn slow_apply_is_counted() {
 }
 
 /// Builds the names of the series that one member exports about a peer.
-struct About {
+struct PeerSeries {
     from: String,
     to: String,
     both: String,
 }
 
-impl About {
+impl PeerSeries {
     fn new(local: &Server, remote: &Server) -> Self {
         let (local, remote) = (id(local), id(remote));
         Self {
@@ -535,9 +537,9 @@ impl About {
 async fn peer_traffic_and_failures_are_counted() {
     const BYTES: f64 = 100_000.0;
     let mut servers = start(configs(3)).await;
-    let leader = servers.remove(leader_at(&servers).await);
+    let leader = servers.remove(leader_index(&servers).await);
     let [follower, other] = [servers.remove(0), servers.remove(0)];
-    let (led, leads) = (About::new(&leader, &follower), About::new(&follower, &leader));
+    let (led, leads) = (PeerSeries::new(&leader, &follower), PeerSeries::new(&follower, &leader));
     let at_leader = async || Scrape::at(&leader.client_endpoint()).await;
     let at_follower = async || Scrape::at(&follower.client_endpoint()).await;
 
@@ -556,7 +558,7 @@ async fn peer_traffic_and_failures_are_counted() {
     until("heartbeats go round", async || at_leader().await.get(&led.round_trips()) > before.get(&led.round_trips()))
         .await;
     until("the leader is probed", async || at_follower().await.get(&leads.round_trips()) > 0.0).await;
-    for about in [&led, &About::new(&leader, &other)] {
+    for about in [&led, &PeerSeries::new(&leader, &other)] {
         assert!(after.get(&about.received()) > 0.0, "answers");
         // Ignore failures during startup.
         assert_eq!(after.get(&about.received_failures()), before.get(&about.received_failures()));
@@ -565,7 +567,7 @@ async fn peer_traffic_and_failures_are_counted() {
         }
     }
 
-    let gone = About::new(&leader, &other);
+    let gone = PeerSeries::new(&leader, &other);
     other.kill();
     until("the leader has missed it", async || {
         let now = at_leader().await;
@@ -587,7 +589,7 @@ async fn learner_promotions_are_counted_on_the_leader() {
     let first = Server::start(first).await.unwrap();
     let mut cluster = pb::cluster_client::ClusterClient::new(channel(&first).await);
     let unknown = cluster.member_promote(pb::MemberPromoteRequest { id: 1 }).await;
-    assert_eq!(refusal(unknown).1, "etcdserver: member not found");
+    assert_eq!(error_of(unknown).1, "etcdserver: member not found");
 
     let peer_ur_ls = joining.initial_advertise_peer_urls.iter().map(ToString::to_string).collect();
     let added = cluster.member_add(pb::MemberAddRequest { peer_ur_ls, is_learner: true }).await.unwrap().into_inner();

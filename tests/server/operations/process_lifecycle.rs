@@ -10,15 +10,15 @@ use std::time::Duration;
 
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{Pid, Signal, kill_process};
-use test_support::command::Running;
+use test_support::command::ChildGuard;
 
 use crate::helpers::KELSON;
 
 /// Spawns `command` and returns the process and its stdout.
-pub fn start(command: &mut Command) -> (Running, BufReader<impl Read + use<>>) {
+pub fn start(command: &mut Command) -> (ChildGuard, BufReader<impl Read + use<>>) {
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     let stdout = BufReader::new(child.stdout.take().unwrap());
-    (Running(child), stdout)
+    (ChildGuard(child), stdout)
 }
 
 /// Parses the JSON line that `kelson dev` prints once it is ready.
@@ -29,12 +29,12 @@ pub fn first_line(stdout: &mut impl BufRead) -> serde_json::Value {
 }
 
 /// Sends an HTTP request and returns the raw response.
-fn ask(endpoint: &str, line: &str, body: &str) -> String {
-    ask_with(endpoint, line, "", body)
+fn http_request(endpoint: &str, line: &str, body: &str) -> String {
+    http_request_with(endpoint, line, "", body)
 }
 
-/// Like [`ask`], with extra headers. Each must end in CRLF.
-fn ask_with(endpoint: &str, line: &str, headers: &str, body: &str) -> String {
+/// Like [`http_request`], with extra headers. Each must end in CRLF.
+fn http_request_with(endpoint: &str, line: &str, headers: &str, body: &str) -> String {
     let mut connection = TcpStream::connect(endpoint.strip_prefix("http://").unwrap()).unwrap();
     let length = body.len();
     let request = format!(
@@ -77,7 +77,7 @@ fn dev_cluster_prints_endpoints_and_exits_cleanly_on_signal() {
     let endpoints: Vec<_> = line["endpoints"].as_array().unwrap().iter().map(|url| url.as_str().unwrap()).collect();
     assert_eq!((endpoints.len(), line["endpoint"].as_str()), (3, Some(endpoints[0])));
     for endpoint in endpoints {
-        let answer = ask(endpoint, "GET /readyz", "");
+        let answer = http_request(endpoint, "GET /readyz", "");
         assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
     }
     kill_process(Pid::from_child(&cluster.0), Signal::TERM).unwrap();
@@ -112,7 +112,7 @@ fn dev_member_with_data_dir_keeps_data_after_kill() {
     for body in [r#"{"key":"YQ==","value":"MQ=="}"#, r#"{"key":"YQ==","prev_kv":true}"#] {
         let (mut member, mut stdout) = start(Command::new(KELSON).arg("dev").arg("--data-dir").arg(directory.path()));
         let line = first_line(&mut stdout);
-        last = ask(line["endpoint"].as_str().unwrap(), "POST /v3/kv/put", body);
+        last = http_request(line["endpoint"].as_str().unwrap(), "POST /v3/kv/put", body);
         member.0.kill().unwrap();
         member.0.wait().unwrap();
     }
@@ -130,11 +130,11 @@ fn control_api_injects_faults() {
     let (_cluster, mut stdout) = start(Command::new(KELSON).args(["dev", "--members", "3"]));
     let line = first_line(&mut stdout);
     let control = line["control"].as_str().unwrap();
-    let fault = |path: &str, body: &str| ask(control, &format!("POST /{path}"), body);
+    let fault = |path: &str, body: &str| http_request(control, &format!("POST /{path}"), body);
     let states = |answer: &str| {
-        let (status, said) = json_of(answer);
+        let (status, printed) = json_of(answer);
         assert_eq!(status, "200", "{answer}");
-        said["members"]
+        printed["members"]
             .as_array()
             .unwrap()
             .iter()
@@ -142,10 +142,10 @@ fn control_api_injects_faults() {
             .collect::<Vec<_>>()
     };
     let put = |member: usize| {
-        let answer = ask(line["endpoints"][member].as_str().unwrap(), "POST /v3/kv/put", r#"{"key":"YQ=="}"#);
+        let answer = http_request(line["endpoints"][member].as_str().unwrap(), "POST /v3/kv/put", r#"{"key":"YQ=="}"#);
         assert_eq!(json_of(&answer).0, "200", "{answer}");
     };
-    let leader = json_of(&ask(control, "GET /leader", "")).1.as_u64().unwrap() as usize;
+    let leader = json_of(&http_request(control, "GET /leader", "")).1.as_u64().unwrap() as usize;
     let other = (leader + 1) % 3;
     assert_eq!(states(&fault("kill", &leader.to_string()))[leader], "down");
     put(other);
@@ -154,7 +154,7 @@ fn control_api_injects_faults() {
     assert_eq!(states(&fault("pause", &format!("[{leader}]")))[leader], "paused");
     put(other);
     assert_eq!(states(&fault("resume", &leader.to_string())), ["running"; 3]);
-    let cut = |member: usize| json_of(&ask(control, "GET /state", "")).1["members"][member]["cut"].clone();
+    let cut = |member: usize| json_of(&http_request(control, "GET /state", "")).1["members"][member]["cut"].clone();
     states(&fault("partition", &format!("[[{leader}],[{other},{}]]", (leader + 2) % 3)));
     assert_eq!(cut(other), serde_json::json!([leader]));
     put(other);
@@ -166,12 +166,12 @@ fn control_api_injects_faults() {
         (fault("kill", "3"), "400", "the last one is 2"),
         (fault("kill", "all"), "400", "a member's number"),
         (fault("explode", "0"), "404", "POST /kill"),
-        (ask(control, "DELETE /state", ""), "404", "GET /state"),
+        (http_request(control, "DELETE /state", ""), "404", "GET /state"),
     ] {
-        let (code, said) = json_of(&answer);
-        assert!(code == status && said["error"].as_str().unwrap().contains(way_out), "{answer}");
+        let (code, printed) = json_of(&answer);
+        assert!(code == status && printed["error"].as_str().unwrap().contains(way_out), "{answer}");
     }
-    let answer = ask_with(control, "POST /heal", "origin: http://example.com\r\n", "");
+    let answer = http_request_with(control, "POST /heal", "origin: http://example.com\r\n", "");
     assert_eq!(json_of(&answer).0, "403", "{answer}");
 }
 
@@ -200,7 +200,7 @@ fn client_faults_reach_the_gateway() {
         (control, "/kill", "0", 200, "down"),
         (control, "/expire-leases", "", 503, "needs a quorum"),
     ] {
-        let response = ask(url, &format!("POST {path}"), body);
+        let response = http_request(url, &format!("POST {path}"), body);
         let has_status = response.starts_with(&format!("HTTP/1.1 {status} "));
         assert!(has_status && response.contains(expected), "{path} {body}: {response}");
     }
@@ -211,7 +211,7 @@ fn chaos_runs_the_printed_schedule() {
     for size in ["1", "3"] {
         let mut command = Command::new(KELSON);
         command.args(["dev", "--members", size, "--chaos", "7", "--chaos-interval", "10ms"]);
-        let mut cluster = Running(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
+        let mut cluster = ChildGuard(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
         let line = first_line(&mut BufReader::new(cluster.0.stdout.as_mut().unwrap()));
         let log = BufReader::new(cluster.0.stderr.take().unwrap()).lines().map(Result::unwrap);
         // A step that timed out on a busy machine is retried. Any other failure is an extra line.
@@ -230,25 +230,25 @@ fn dev_ui_serves_control_page_and_counts_writes() {
     let line = first_line(&mut stdout);
     let control = line["control"].as_str().unwrap();
     assert_eq!(line["endpoints"].as_array().unwrap().len(), 3);
-    let answer = ask(control, "GET /", "");
+    let answer = http_request(control, "GET /", "");
     assert!(answer.starts_with("HTTP/1.1 404 "), "only browsers get a page: {answer}");
     let member = line["endpoints"][0].as_str().unwrap();
-    for (place, path) in [(control, "GET /"), (member, "GET /ui")] {
-        let page = ask_with(place, path, "accept: text/html\r\n", "");
+    for (index, path) in [(control, "GET /"), (member, "GET /ui")] {
+        let page = http_request_with(index, path, "accept: text/html\r\n", "");
         assert!(
             page.contains("<!doctype html>") && page.contains(&format!("name=\"control\" content=\"{control}\"")),
             "{page}"
         );
     }
-    assert!(ask(control, "GET /ui/ui.js", "").contains("text/javascript"));
+    assert!(http_request(control, "GET /ui/ui.js", "").contains("text/javascript"));
     // The members' own origins may call the control API.
-    let killed = ask_with(control, "POST /kill", &format!("origin: {member}\r\n"), "0");
+    let killed = http_request_with(control, "POST /kill", &format!("origin: {member}\r\n"), "0");
     assert!(killed.contains(&format!("access-control-allow-origin: {member}")), "{killed}");
     let (status, mut state) = json_of(&killed);
     assert_eq!(status, "200", "{killed}");
     while state["writes"]["acknowledged"].as_u64().unwrap() == 0 {
         std::thread::sleep(Duration::from_millis(10));
-        state = json_of(&ask(control, "GET /state", "")).1;
+        state = json_of(&http_request(control, "GET /state", "")).1;
     }
     assert_eq!(state["writes"]["lost"], 0);
 }
@@ -258,11 +258,12 @@ fn pending_restart_does_not_block_control_api() {
     let (_cluster, mut stdout) = start(Command::new(KELSON).args(["dev", "--members", "3"]));
     let control = first_line(&mut stdout)["control"].as_str().unwrap().to_owned();
     let say = |line: &str, body: &str| {
-        let answer = ask(&control, line, body);
-        let (status, said) = json_of(&answer);
-        (status.to_owned(), said)
+        let answer = http_request(&control, line, body);
+        let (status, printed) = json_of(&answer);
+        (status.to_owned(), printed)
     };
-    let state = |said: &serde_json::Value, member: usize| said["members"][member]["state"].as_str().unwrap().to_owned();
+    let state =
+        |printed: &serde_json::Value, member: usize| printed["members"][member]["state"].as_str().unwrap().to_owned();
     std::thread::scope(|scope| {
         // The restart request blocks until the member can reach its peers.
         let restart = || {
@@ -278,13 +279,13 @@ fn pending_restart_does_not_block_control_api() {
         assert_eq!(state(&say("POST /pause", "1").1, 1), "paused");
         assert_eq!(state(&say("POST /resume", "1").1, 1), "running");
         say("POST /heal", "");
-        let (status, said) = restarting.join().unwrap();
-        assert_eq!((&*status, &*state(&said, 0)), ("200", "running"), "{said}");
+        let (status, printed) = restarting.join().unwrap();
+        assert_eq!((&*status, &*state(&printed, 0)), ("200", "running"), "{printed}");
 
         let restarting = restart();
         assert_eq!(state(&say("POST /kill", "0").1, 0), "down");
-        let (status, said) = restarting.join().unwrap();
-        assert!(status == "409" && said["error"].as_str().unwrap().contains("killed"), "{said}");
+        let (status, printed) = restarting.join().unwrap();
+        assert!(status == "409" && printed["error"].as_str().unwrap().contains("killed"), "{printed}");
     });
 }
 
@@ -313,13 +314,13 @@ fn dev_member_exits_with_its_parent() {
 }
 
 /// Starts a member and waits for `READY=1`. Returns the process and its `NOTIFY_SOCKET`.
-fn serving(directory: &Path) -> (Running, UnixDatagram) {
-    serving_with(directory, Command::new(KELSON), Stdio::null())
+fn start_notifying(directory: &Path) -> (ChildGuard, UnixDatagram) {
+    start_notifying_with(directory, Command::new(KELSON), Stdio::null())
 }
 
-/// Like [`serving`], with a custom launch command (ending in the binary's path) and log
+/// Like [`start_notifying`], with a custom launch command (ending in the binary's path) and log
 /// destination.
-fn serving_with(directory: &Path, mut command: Command, log: Stdio) -> (Running, UnixDatagram) {
+fn start_notifying_with(directory: &Path, mut command: Command, log: Stdio) -> (ChildGuard, UnixDatagram) {
     let socket_path = directory.join("notify");
     let socket = UnixDatagram::bind(&socket_path).unwrap();
     // Fail instead of hanging if the member does not start.
@@ -329,13 +330,13 @@ fn serving_with(directory: &Path, mut command: Command, log: Stdio) -> (Running,
         "--advertise-client-urls=http://127.0.0.1:1",
         "--listen-peer-urls=http://127.0.0.1:0",
     ]);
-    let member = Running(command.stdout(Stdio::null()).stderr(log).spawn().unwrap());
-    assert_eq!(heard(&socket), "READY=1");
+    let member = ChildGuard(command.stdout(Stdio::null()).stderr(log).spawn().unwrap());
+    assert_eq!(next_notification(&socket), "READY=1");
     (member, socket)
 }
 
 /// Returns the next `sd_notify` message.
-fn heard(socket: &UnixDatagram) -> String {
+fn next_notification(socket: &UnixDatagram) -> String {
     let mut buffer = [0; 64];
     let length = socket.recv(&mut buffer).unwrap();
     String::from_utf8(buffer[..length].to_vec()).unwrap()
@@ -344,9 +345,9 @@ fn heard(socket: &UnixDatagram) -> String {
 #[test]
 fn sd_notify_reports_ready_and_stopping() {
     let directory = tempfile::tempdir().unwrap();
-    let (mut member, socket) = serving(directory.path());
+    let (mut member, socket) = start_notifying(directory.path());
     kill_process(Pid::from_child(&member.0), Signal::TERM).unwrap();
-    assert_eq!(heard(&socket), "STOPPING=1");
+    assert_eq!(next_notification(&socket), "STOPPING=1");
     assert_eq!(member.0.wait().unwrap().code(), Some(0));
 }
 
@@ -359,13 +360,13 @@ fn member_with_blocked_log_pipe_exits_on_sigterm() {
     let filling = format!("/proc/self/fd/{}", log.as_raw_fd());
     let filling =
         rustix::fs::open(filling, OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()).unwrap();
-    let (mut member, _socket) = serving_with(directory.path(), Command::new(KELSON), log.into());
+    let (mut member, _socket) = start_notifying_with(directory.path(), Command::new(KELSON), log.into());
     while rustix::io::write(&filling, b".").is_ok() {}
     kill_process(Pid::from_child(&member.0), Signal::TERM).unwrap();
     // Fail instead of hanging if the member does not exit.
     let has_ended = (0..6000).any(|_| {
         std::thread::sleep(Duration::from_millis(10));
-        member.is_over()
+        member.has_exited()
     });
     assert!(has_ended);
     assert_eq!(member.0.wait().unwrap().code(), Some(0));
@@ -376,7 +377,7 @@ fn open_file_limit_is_raised_to_hard_limit() {
     let directory = tempfile::tempdir().unwrap();
     let mut limited = Command::new("/bin/sh");
     limited.args(["-c", r#"ulimit -S -n 200 && exec "$0" "$@""#, KELSON]);
-    let (member, _socket) = serving_with(directory.path(), limited, Stdio::null());
+    let (member, _socket) = start_notifying_with(directory.path(), limited, Stdio::null());
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", member.0.id())).unwrap();
     let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
     let [soft, hard, _unit] = files.split_whitespace().collect::<Vec<_>>()[..] else { panic!("{files}") };
@@ -387,7 +388,7 @@ fn open_file_limit_is_raised_to_hard_limit() {
 #[test]
 fn second_signal_forces_immediate_exit() {
     let directory = tempfile::tempdir().unwrap();
-    let (mut member, _socket) = serving(directory.path());
+    let (mut member, _socket) = start_notifying(directory.path());
     // Send both signals while the process is suspended, so that it cannot exit before the second
     // arrives.
     for signal in [Signal::STOP, Signal::TERM, Signal::INT, Signal::CONT] {

@@ -31,18 +31,18 @@ use traces::trace_service_server::{TraceService, TraceServiceServer};
 use crate::cluster::multi_process::metric;
 use crate::helpers::KELSON;
 use crate::helpers::clients::{Client, Connect};
-use crate::helpers::grpc::{self, put, put_op, range, then};
+use crate::helpers::grpc::{self, put, put_op, range, unconditional_txn};
 use crate::helpers::processes::start_three;
 use crate::helpers::test_server::TestServer;
 
 /// Parses a log with one JSON object per line.
-fn lines(log: &str) -> Vec<Value> {
+fn parse_log(log: &str) -> Vec<Value> {
     log.lines().map(|line| serde_json::from_str(line).unwrap_or_else(|error| panic!("{line}: {error}"))).collect()
 }
 
 /// Returns the first log entry whose message is `text`.
 #[track_caller]
-fn line<'a>(lines: &'a [Value], text: &str) -> &'a Value {
+fn find_entry<'a>(lines: &'a [Value], text: &str) -> &'a Value {
     lines.iter().find(|line| line["msg"] == text).unwrap_or_else(|| panic!("no line {text:?} in {lines:#?}"))
 }
 
@@ -55,8 +55,8 @@ async fn startup_and_shutdown_log_etcd_lines() {
     until("it to serve", async || member.log().contains("serving client traffic")).await;
     member.stop().await;
     let log = member.log();
-    let said = lines(&log);
-    let start = line(&said, "starting an etcd server");
+    let printed = parse_log(&log);
+    let start = find_entry(&printed, "starting an etcd server");
     for (key, value) in [
         ("etcd-version", json!("3.7.3")),
         ("member-initialized", json!(false)),
@@ -73,32 +73,32 @@ async fn startup_and_shutdown_log_etcd_lines() {
         assert_eq!(start[key], value, "{key}");
     }
     assert!(log.contains(r#""service":"","status":"SERVING""#), "{log}");
-    assert_eq!(line(&said, "set initial cluster version")["cluster-version"], "3.7");
-    line(&said, "set the initial cluster version");
-    assert_eq!(line(&said, "Skipping defragmentation")["bootstrap-defrag-threshold-bytes"], 2 << 20);
-    let serving = line(&said, "serving client traffic insecurely; this is strongly discouraged!");
+    assert_eq!(find_entry(&printed, "set initial cluster version")["cluster-version"], "3.7");
+    find_entry(&printed, "set the initial cluster version");
+    assert_eq!(find_entry(&printed, "Skipping defragmentation")["bootstrap-defrag-threshold-bytes"], 2 << 20);
+    let serving = find_entry(&printed, "serving client traffic insecurely; this is strongly discouraged!");
     assert_eq!(serving["traffic"], "grpc+http");
     assert_eq!(serving["address"], member.client_url.strip_prefix("http://").unwrap());
-    let ids = member_id_in(&said);
+    let ids = member_id_in(&printed);
     let elected = format!("raft.node: {ids} elected leader {ids} at term ");
-    assert!(said.iter().any(|line| line["msg"].as_str().unwrap().starts_with(&elected)), "{log}");
-    assert_eq!(line(&said, "received signal; shutting down")["signal"], "terminated");
+    assert!(printed.iter().any(|line| line["msg"].as_str().unwrap().starts_with(&elected)), "{log}");
+    assert_eq!(find_entry(&printed, "received signal; shutting down")["signal"], "terminated");
     // On a busy machine shutdown may time out, in which case the last line is missing.
     let is_cut_short = log.contains("graceful shutdown timed out");
     for text in ["closing etcd server", "closed etcd server"].into_iter().take(if is_cut_short { 1 } else { 2 }) {
-        assert_eq!(line(&said, text)["advertise-peer-urls"], json!([member.peer_url]));
+        assert_eq!(find_entry(&printed, text)["advertise-peer-urls"], json!([member.peer_url]));
     }
     member.restart();
     member.ready().await;
     until("it to serve again", async || member.log().contains("ready to serve client requests")).await;
-    let again = lines(&member.log());
-    assert_eq!(line(&again, "starting an etcd server")["member-initialized"], true);
+    let again = parse_log(&member.log());
+    assert_eq!(find_entry(&again, "starting an etcd server")["member-initialized"], true);
     assert!(!member.log().contains("initial cluster version"), "it was set before");
-    assert!(!member.log().contains(IN_CLEAR), "nobody else can reach it");
+    assert!(!member.log().contains(PLAINTEXT_WARNING), "no other host can reach it");
 }
 
 /// Part of the warning about unencrypted peer traffic.
-const IN_CLEAR: &str = "peer traffic does not use TLS";
+const PLAINTEXT_WARNING: &str = "peer traffic does not use TLS";
 
 #[tokio::test]
 async fn exposed_plaintext_peer_url_warns_once_with_tls_flags() {
@@ -108,9 +108,11 @@ async fn exposed_plaintext_peer_url_warns_once_with_tls_flags() {
     member.start("", "new");
     member.ready().await;
     member.stop().await;
-    let said = lines(&member.log());
-    let warnings: Vec<&Value> =
-        said.iter().filter(|line| line["msg"].as_str().is_some_and(|text| text.contains(IN_CLEAR))).collect();
+    let printed = parse_log(&member.log());
+    let warnings: Vec<&Value> = printed
+        .iter()
+        .filter(|line| line["msg"].as_str().is_some_and(|text| text.contains(PLAINTEXT_WARNING)))
+        .collect();
     let [warning] = warnings[..] else { panic!("{warnings:#?}") };
     assert_eq!((&warning["level"], &warning["urls"]), (&json!("warn"), &json!(open)));
     for flag in ["--peer-cert-file", "--peer-key-file", "--peer-trusted-ca-file", "--peer-client-cert-auth"] {
@@ -118,8 +120,8 @@ async fn exposed_plaintext_peer_url_warns_once_with_tls_flags() {
     }
 }
 
-fn member_id_in(said: &[Value]) -> &str {
-    line(said, "published local member to cluster through raft")["local-member-id"].as_str().unwrap()
+fn member_id_in(printed: &[Value]) -> &str {
+    find_entry(printed, "published local member to cluster through raft")["local-member-id"].as_str().unwrap()
 }
 
 #[tokio::test]
@@ -135,11 +137,11 @@ async fn healthy_cluster_logs_no_errors() {
     members[2].stop().await;
     let logs: Vec<_> = members.iter().map(Member::log).collect();
     for log in &logs {
-        let errors: Vec<_> = lines(log).into_iter().filter(|line| line["level"] == "error").collect();
+        let errors: Vec<_> = parse_log(log).into_iter().filter(|line| line["level"] == "error").collect();
         assert_eq!(errors, Vec::<Value>::new());
     }
     // The last member logged each peer's connection and disconnection exactly once.
-    let count = |text: &str| lines(&logs[2]).iter().filter(|line| line["msg"] == text).count();
+    let count = |text: &str| parse_log(&logs[2]).iter().filter(|line| line["msg"] == text).count();
     assert_eq!(count("peer became active"), 2);
     assert_eq!(count("peer became inactive (message send to peer failed)"), 2);
 }
@@ -177,16 +179,16 @@ async fn slow_requests_are_logged_without_values() {
     member.ready().await;
     // The warning is rate-limited to one per second across all clients.
     tokio::time::sleep(std::time::Duration::from_millis(1100)).await;
-    member.client().kv(0).txn(then(vec![put_op("some key", "secret")])).await.unwrap();
+    member.client().kv(0).txn(unconditional_txn(vec![put_op("some key", "secret")])).await.unwrap();
     let is_told = |line: &Value| line["response type"] == "/etcdserverpb.KV/Txn";
-    until("the call in the log", async || lines(&member.log()).iter().any(is_told)).await;
-    let said = lines(&member.log());
-    let call = said.iter().find(|line| is_told(line)).unwrap();
+    until("the call in the log", async || parse_log(&member.log()).iter().any(is_told)).await;
+    let printed = parse_log(&member.log());
+    let call = printed.iter().find(|line| is_told(line)).unwrap();
     assert_eq!((&call["msg"], &call["level"]), (&json!("request stats"), &json!("warn")));
     assert_eq!(call["request content"], r#"success:<request_put:<key:"some key" value_size:6>>"#);
     assert!(call["remote"].as_str().unwrap().starts_with("127.0.0.1:"), "{call}");
-    let applied = said.iter().filter(|line| line["msg"] == "apply request took too long");
-    assert!(applied.clone().any(|line| line["request"].as_str().unwrap().starts_with("txn:<success:")), "{said:#?}");
+    let applied = printed.iter().filter(|line| line["msg"] == "apply request took too long");
+    assert!(applied.clone().any(|line| line["request"].as_str().unwrap().starts_with("txn:<success:")), "{printed:#?}");
     assert!(!member.log().contains("secret"));
 }
 
@@ -196,7 +198,7 @@ async fn get(stream: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin, 
 }
 
 /// Fetches `path` from a member's client port.
-async fn page(member: &Member, path: &str) -> String {
+async fn http_get(member: &Member, path: &str) -> String {
     let address = member.client_url.strip_prefix("http://").unwrap();
     fetch(TcpStream::connect(address).await.unwrap(), path).await
 }
@@ -205,9 +207,9 @@ async fn page(member: &Member, path: &str) -> String {
 async fn fetch(mut stream: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin, path: &str) -> String {
     let request = format!("GET {path} HTTP/1.1\r\nhost: member\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
 }
 
 #[tokio::test]
@@ -240,7 +242,7 @@ async fn peers_clients_and_metrics_work_over_unix_sockets() {
         member.signal(Signal::TERM);
     }
     for member in &mut members {
-        let (code, log) = member.ended().await;
+        let (code, log) = member.wait_for_exit().await;
         assert_eq!(code, Some(0), "{log}");
     }
     assert!(!root.join("a.client").exists() && !root.join("a.peer").exists(), "sockets go with their members");
@@ -266,14 +268,14 @@ async fn one_port_serves_both_tls_and_plaintext() {
     assert_eq!(KvClient::new(encrypted).range(range("k", "")).await.unwrap().into_inner().count, 1);
     assert_eq!(get(TcpStream::connect(&address).await.unwrap(), "/health").await, "HTTP/1.1 200 OK");
     // This client does not trust the member's certificate.
-    let stranger = Route::tls(&[&Authority::new("another")], None).channel(&format!("https://{address}"));
-    KvClient::new(stranger).range(range("k", "")).await.unwrap_err();
+    let impostor = Route::tls(&[&Authority::new("another")], None).channel(&format!("https://{address}"));
+    KvClient::new(impostor).range(range("k", "")).await.unwrap_err();
     let rejected = "rejected connection on client endpoint";
     until("the refusal in the log", async || member.log().contains(rejected)).await;
-    let said = lines(&member.log());
-    assert!(line(&said, rejected)["remote-addr"].as_str().unwrap().starts_with("127.0.0.1:"));
-    assert_eq!(line(&said, rejected)["error"], "remote error: tls: unknown certificate authority");
-    let traffic: Vec<_> = said.iter().filter(|line| line["traffic"] == "grpc+http").collect();
+    let printed = parse_log(&member.log());
+    assert!(find_entry(&printed, rejected)["remote-addr"].as_str().unwrap().starts_with("127.0.0.1:"));
+    assert_eq!(find_entry(&printed, rejected)["error"], "remote error: tls: unknown certificate authority");
+    let traffic: Vec<_> = printed.iter().filter(|line| line["traffic"] == "grpc+http").collect();
     assert_eq!(traffic.len(), 2, "{traffic:?}");
 }
 
@@ -288,7 +290,7 @@ async fn socket_reuse_port_allows_sharing_a_port() {
     let mut second = Member::new(KELSON, directory.path(), "b");
     second.client_url = address.clone();
     second.start(&initial_cluster([&second]), "new");
-    let (code, log) = second.ended().await;
+    let (code, log) = second.wait_for_exit().await;
     assert!(code == Some(1) && log.contains("in use"), "{log}");
     let mut third = Member::new(KELSON, directory.path(), "c").with_flags(&["--socket-reuse-port"]);
     third.client_url = address;
@@ -310,17 +312,17 @@ async fn hash_at_compact_revision_is_unchanged_by_compaction() {
     }
     let hash = async |revision| {
         let mut maintenance = MaintenanceClient::new(member.route.channel(&member.client_url));
-        let answer = maintenance.hash_kv(pb::HashKvRequest { revision }).await.unwrap().into_inner();
-        (answer.hash, answer.compact_revision, answer.hash_revision)
+        let response = maintenance.hash_kv(pb::HashKvRequest { revision }).await.unwrap().into_inner();
+        (response.hash, response.compact_revision, response.hash_revision)
     };
     let before = hash(3).await;
     client.kv(0).compact(pb::CompactionRequest { revision: 3, physical: true }).await.unwrap();
     assert_eq!((hash(3).await, before.1), (before, -1));
     assert_eq!(hash(4).await.1, 3);
     until("the compaction in the log", async || member.log().contains("finished scheduled compaction")).await;
-    let said = lines(&member.log());
-    assert_eq!(line(&said, "storing new hash")["hash"], before.0);
-    assert_eq!(line(&said, "finished scheduled compaction")["compact-revision"], 3);
+    let printed = parse_log(&member.log());
+    assert_eq!(find_entry(&printed, "storing new hash")["hash"], before.0);
+    assert_eq!(find_entry(&printed, "finished scheduled compaction")["compact-revision"], 3);
 }
 
 #[tokio::test]
@@ -332,7 +334,7 @@ async fn interrupted_compaction_resumes_after_restart() {
     member.ready().await;
     for value in ["1", "2"] {
         let puts = (0..100).map(|n| put_op(&format!("k{n:02}"), value)).collect();
-        member.client().kv(0).txn(then(puts)).await.unwrap();
+        member.client().kv(0).txn(unconditional_txn(puts)).await.unwrap();
     }
     // Commit a manifest, so that the compacted revisions are in a data file.
     member.client().maintenance(0).defragment(pb::DefragmentRequest {}).await.unwrap();
@@ -340,7 +342,7 @@ async fn interrupted_compaction_resumes_after_restart() {
     until("a manifest", async || metric(&member, flushes).await > Some(0.0)).await;
     member.client().kv(0).compact(pb::CompactionRequest { revision: 3, physical: false }).await.unwrap();
     let dropped = async |member: &Member| {
-        let page = page(member, "/metrics").await;
+        let page = http_get(member, "/metrics").await;
         let name = "\netcd_debugging_mvcc_db_compaction_keys_total ";
         page.split_once(name).unwrap().1.lines().next().unwrap().parse::<u64>().unwrap()
     };
@@ -353,9 +355,9 @@ async fn interrupted_compaction_resumes_after_restart() {
     member.restart();
     member.ready().await;
     until("the compaction to end", async || member.log().contains("skip storing compaction hash value")).await;
-    let said = lines(&member.log());
-    assert_eq!(line(&said, "resume scheduled compaction")["scheduled-compact-revision"], 3);
-    assert_eq!(line(&said, "finished scheduled compaction")["compact-revision"], 3);
+    let printed = parse_log(&member.log());
+    assert_eq!(find_entry(&printed, "resume scheduled compaction")["scheduled-compact-revision"], 3);
+    assert_eq!(find_entry(&printed, "finished scheduled compaction")["compact-revision"], 3);
     assert_eq!(before + dropped(&member).await, 100, "nothing of it was left");
 }
 
@@ -387,7 +389,7 @@ async fn auth_and_membership_changes_are_logged() {
     delete.metadata_mut().insert("token", token.parse().unwrap());
     auth.user_delete(delete).await.unwrap();
 
-    let said = lines(&member.log());
+    let printed = parse_log(&member.log());
     let id = json!(format!("{id:x}"));
     for (text, key, value) in [
         ("added member", "added-peer-peer-urls", json!([member.peer_url])),
@@ -400,7 +402,7 @@ async fn auth_and_membership_changes_are_logged() {
         ("deleted a user", "user-name", json!("ann")),
         ("deleted a user", "by", json!("root")),
     ] {
-        assert_eq!(line(&said, text)[key], value, "{text}: {key}");
+        assert_eq!(find_entry(&printed, text)[key], value, "{text}: {key}");
     }
     assert!(!member.log().contains("secret"), "no password is told");
 }
@@ -420,13 +422,13 @@ async fn unsafe_membership_change_is_rejected_with_etcd_messages() {
     let id = *ids.iter().find(|id| **id != stopped).unwrap();
     let refusal = cluster.member_remove(pb::MemberRemoveRequest { id }).await.unwrap_err();
     assert_eq!(refusal.message(), "etcdserver: unhealthy cluster");
-    let said: Vec<Value> = members.iter().flat_map(|member| lines(&member.log())).collect();
+    let printed: Vec<Value> = members.iter().flat_map(|member| parse_log(&member.log())).collect();
     let add = "rejecting member add request; local member has not been connected to majority peers, reconfigure breaks \
                active quorum";
-    assert_eq!(line(&said, add)["level"], "warn");
+    assert_eq!(find_entry(&printed, add)["level"], "warn");
     let remove = "rejecting member remove request; local member has not been connected to all peers, reconfigure breaks \
                   active quorum";
-    assert_eq!(line(&said, remove)["requested-member-remove"], format!("{id:x}"));
+    assert_eq!(find_entry(&printed, remove)["requested-member-remove"], format!("{id:x}"));
     // The stopped member is not part of the active quorum, so it can be removed.
     cluster.member_remove(pb::MemberRemoveRequest { id: stopped }).await.unwrap();
 }
@@ -444,17 +446,17 @@ async fn downgrade_lowers_cluster_version_until_cancelled() {
     };
     let acts_as = async |member: &Member, release: &str| {
         let status = member.client().status(0).await.unwrap();
-        let is_told = page(member, "/version").await.contains(&format!(r#""etcdcluster":"{release}""#));
+        let is_told = http_get(member, "/version").await.contains(&format!(r#""etcdcluster":"{release}""#));
         is_told && status.storage_version == release && status.downgrade_info.unwrap().enabled == (release == "3.6.0")
     };
     assert_eq!(downgrade(&members[0], DowngradeAction::Enable).await, "3.7");
     for member in &members {
         until("it to act as the older release", async || acts_as(member, "3.6.0").await).await;
-        let said = lines(&member.log());
-        let updated = line(&said, "updated cluster version");
+        let printed = parse_log(&member.log());
+        let updated = find_entry(&printed, "updated cluster version");
         assert_eq!((&updated["from"], &updated["to"]), (&json!("3.7"), &json!("3.6")));
-        assert_eq!(line(&said, "The server is ready to downgrade")["target-version"], "3.6.0");
-        let metrics = page(member, "/metrics").await;
+        assert_eq!(find_entry(&printed, "The server is ready to downgrade")["target-version"], "3.6.0");
+        let metrics = http_get(member, "/metrics").await;
         for line in [r#"{cluster_version="3.6"} 1"#, r#"{cluster_version="3.7"} 0"#] {
             assert!(metrics.contains(&format!("etcd_cluster_version{line}")), "{line}");
         }
@@ -464,8 +466,8 @@ async fn downgrade_lowers_cluster_version_until_cancelled() {
     members[1].ready().await;
     until("it to serve again", async || members[1].log().contains("ready to serve client requests")).await;
     assert!(acts_as(&members[1], "3.6.0").await);
-    let said = lines(&members[1].log());
-    assert_eq!(line(&said, "cluster is downgrading to target version")["target-cluster-version"], "3.6.0");
+    let printed = parse_log(&members[1].log());
+    assert_eq!(find_entry(&printed, "cluster is downgrading to target version")["target-cluster-version"], "3.6.0");
     assert_eq!(downgrade(&members[2], DowngradeAction::Cancel).await, "3.6");
     for member in &members {
         until("it to act as its own release", async || acts_as(member, "3.7.0").await).await;
@@ -485,8 +487,8 @@ async fn quota_is_also_enforced_at_apply() {
     let refused =
         async || client.kv(0).put(put("k", "v")).await.is_err_and(|status| status.message().contains("space exceeded"));
     until("the alarm", refused).await;
-    let said = lines(&members[1].log());
-    assert_eq!(line(&said, "message exceeded backend quota; raising alarm")["quota-size-bytes"], 100_000);
+    let printed = parse_log(&members[1].log());
+    assert_eq!(find_entry(&printed, "message exceeded backend quota; raising alarm")["quota-size-bytes"], 100_000);
     assert!(!members[0].log().contains("raising alarm"));
 }
 
@@ -511,7 +513,7 @@ async fn cluster_bootstraps_through_v3_discovery() {
     client.kv(0).put(put("k", "v")).await.unwrap();
     assert_eq!(client.kv(1).range(range("k", "")).await.unwrap().into_inner().count, 1);
     members[2].start("", "");
-    let (code, log) = members[2].ended().await;
+    let (code, log) = members[2].wait_for_exit().await;
     assert!(code == Some(1) && log.contains("discovery: cluster is full"), "{log}");
     // A member with data does not contact the discovery service.
     service.kill();
@@ -585,19 +587,19 @@ async fn tcp_gateway_forwards_to_a_live_endpoint() {
     std::os::unix::fs::symlink(KELSON, &etcd).unwrap();
     let listen = format!("127.0.0.1:{}", free_port());
     let log = directory.path().join("gateway.log");
-    let nobody = format!("127.0.0.1:{}", free_port());
+    let unreachable = format!("127.0.0.1:{}", free_port());
     let mut gateway = Command::new(&etcd)
         .args(["gateway", "start", "--listen-addr", &listen])
-        .arg(format!("--endpoints={nobody},{}", member.client_url))
+        .arg(format!("--endpoints={unreachable},{}", member.client_url))
         .stderr(std::fs::File::create(&log).unwrap())
         .spawn()
         .unwrap();
-    let said = || std::fs::read_to_string(&log).unwrap();
-    until("it to serve", async || said().contains("ready to proxy client requests")).await;
+    let printed = || std::fs::read_to_string(&log).unwrap();
+    until("it to serve", async || printed().contains("ready to proxy client requests")).await;
     let channel = Route::default().channel(&format!("http://{listen}"));
     KvClient::new(channel).put(put("k", "v")).await.unwrap();
     assert_eq!(member.client().kv(0).range(range("k", "")).await.unwrap().into_inner().count, 1);
-    assert!(said().contains("deactivated endpoint"), "{}", said());
+    assert!(printed().contains("deactivated endpoint"), "{}", printed());
     rustix::process::kill_process(rustix::process::Pid::from_child(&gateway), Signal::TERM).unwrap();
     assert_eq!(gateway.wait().unwrap().code(), Some(0));
     for (endpoints, told) in [("nonsense", "error parsing endpoint"), ("", "no endpoints found")] {
@@ -660,7 +662,7 @@ async fn grpc_proxy_namespace_confines_clients_to_hidden_prefix() {
     let (mut client, mut whole) = (KvClient::new(channel), member.client().kv(0));
     whole.put(put("k", "theirs")).await.unwrap();
     client.put(put("k", "v")).await.unwrap();
-    let keys = |answer: tonic::Response<pb::RangeResponse>| grpc::keys(answer.get_ref());
+    let keys = |response: tonic::Response<pb::RangeResponse>| grpc::keys(response.get_ref());
     assert_eq!(keys(client.range(range("\0", "\0")).await.unwrap()), ["k"]);
     assert_eq!(keys(whole.range(range("\0", "\0")).await.unwrap()), ["k", "team/k"]);
     let events = watched.message().await.unwrap().unwrap().events;
@@ -687,25 +689,25 @@ async fn grpc_proxy_forwards_calls_and_reports_health() {
         .stderr(std::fs::File::create(&log).unwrap())
         .spawn()
         .unwrap();
-    let said = || std::fs::read_to_string(&log).unwrap();
-    until("it to serve", async || said().contains("started gRPC proxy")).await;
+    let printed = || std::fs::read_to_string(&log).unwrap();
+    until("it to serve", async || printed().contains("started gRPC proxy")).await;
     let mut client = KvClient::new(Route::default().channel(&format!("http://{listen}")));
     client.put(put("k", "v")).await.unwrap();
     assert_eq!(member.client().kv(0).range(range("k", "")).await.unwrap().into_inner().count, 1);
     let refusal = client.put(put("", "v")).await.unwrap_err();
     assert_eq!(refusal.message(), "etcdserver: key is not provided");
-    let page = async |path: &str| {
+    let get_from_proxy = async |path: &str| {
         let mut stream = TcpStream::connect(&listen).await.unwrap();
         stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        answer
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        response
     };
-    assert!(page("/health").await.ends_with(r#"{"health":"true","reason":""}"#));
-    assert!(page("/metrics").await.contains("\netcd_server_has_leader 1\n"));
-    assert!(page("/proxy/metrics").await.contains("grpc_server_started_total"));
+    assert!(get_from_proxy("/health").await.ends_with(r#"{"health":"true","reason":""}"#));
+    assert!(get_from_proxy("/metrics").await.contains("\netcd_server_has_leader 1\n"));
+    assert!(get_from_proxy("/proxy/metrics").await.contains("grpc_server_started_total"));
     member.kill();
-    let health = page("/health").await;
+    let health = get_from_proxy("/health").await;
     assert!(health.contains(" 503 ") && health.contains(r#"{"health":"false","reason":"GET ERROR:"#), "{health}");
     assert_eq!(client.put(put("k", "v")).await.unwrap_err().code(), tonic::Code::Unavailable);
     rustix::process::kill_process(rustix::process::Pid::from_child(&proxy), Signal::TERM).unwrap();

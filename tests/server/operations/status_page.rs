@@ -10,12 +10,12 @@ use tokio::net::TcpStream;
 use crate::helpers::test_server::TestServer;
 
 /// Fetches `path` and returns the lowercased response headers and the body.
-pub async fn page(endpoint: &str, path: &str) -> (String, String) {
-    page_for(endpoint, path, "").await
+pub async fn http_get(endpoint: &str, path: &str) -> (String, String) {
+    http_get_with_token(endpoint, path, "").await
 }
 
-/// Like [`page`], with an auth token unless `token` is empty.
-async fn page_for(endpoint: &str, path: &str, token: &str) -> (String, String) {
+/// Like [`http_get`], with an auth token unless `token` is empty.
+async fn http_get_with_token(endpoint: &str, path: &str, token: &str) -> (String, String) {
     send(endpoint, &format!("GET {path}"), token, "").await
 }
 
@@ -28,19 +28,19 @@ async fn send(endpoint: &str, method_and_path: &str, token: &str, body: &str) ->
         body.len()
     );
     socket.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = Vec::new();
-    socket.read_to_end(&mut answer).await.unwrap();
-    let answer = String::from_utf8_lossy(&answer);
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a whole answer");
+    let mut response = Vec::new();
+    socket.read_to_end(&mut response).await.unwrap();
+    let response = String::from_utf8_lossy(&response);
+    let (head, body) = response.split_once("\r\n\r\n").expect("a whole answer");
     (head.to_ascii_lowercase(), body.to_owned())
 }
 
 async fn status(endpoint: &str, path: &str) -> u16 {
-    page(endpoint, path).await.0.split(' ').nth(1).unwrap().parse().unwrap()
+    http_get(endpoint, path).await.0.split(' ').nth(1).unwrap().parse().unwrap()
 }
 
 /// Returns the paths of the scripts that `text` references.
-fn needed(text: &str) -> Vec<String> {
+fn referenced_scripts(text: &str) -> Vec<String> {
     let files =
         text.split(['"', '\'']).filter_map(|name| name.strip_prefix("/ui/").or_else(|| name.strip_prefix("./")));
     files.filter(|name| name.ends_with(".js")).map(|name| format!("/ui/{name}")).collect()
@@ -55,12 +55,12 @@ async fn status_page_is_self_contained_on_client_and_metrics_ports() {
         let mut files = vec!["/ui".to_owned()];
         let mut at = 0;
         while let Some(path) = files.get(at).cloned() {
-            let (head, body) = page(endpoint, &path).await;
+            let (head, body) = http_get(endpoint, &path).await;
             assert!(head.starts_with("http/1.1 200"), "{path}: {head}");
             let policy = "content-security-policy: default-src 'none'; script-src 'self'; style-src 'sha256-";
             assert!(head.contains(policy), "{path}: {head}");
             assert!(!body.contains("https://") && !body.contains("src=\"http"), "{path} names another host");
-            for more in needed(&body) {
+            for more in referenced_scripts(&body) {
                 if !files.contains(&more) {
                     files.push(more);
                 }
@@ -89,7 +89,7 @@ async fn load_endpoint_reports_busiest_clients_and_slowest_calls() {
     for _ in 0..20 {
         member.put("busy/1/key", "value").await;
     }
-    let (head, body) = page(&member.endpoint, "/debug/load").await;
+    let (head, body) = http_get(&member.endpoint, "/debug/load").await;
     assert!(head.starts_with("http/1.1 200"), "{head}");
     let load: Value = serde_json::from_str(&body).unwrap();
     let client = &load["clients"][0];
@@ -133,7 +133,7 @@ async fn endpoints_with_key_names_enforce_permissions() {
     for key in ["shop/prices/1", "shop/prices/2", "secret/plans/1", "plain"] {
         member.put(key, "value").await;
     }
-    let (_, open) = page(&member.endpoint, "/debug/prefixes").await;
+    let (_, open) = http_get(&member.endpoint, "/debug/prefixes").await;
     let prefixes = |body: &str| -> Vec<String> {
         let list: Vec<Value> = serde_json::from_str(body).unwrap_or_else(|error| panic!("{error}: {body}"));
         list.iter().map(|one| one["prefix"].as_str().unwrap().to_owned()).collect()
@@ -141,7 +141,7 @@ async fn endpoints_with_key_names_enforce_permissions() {
     assert_eq!(prefixes(&open), ["shop/prices", "secret/plans", ""]);
     assert!(open.contains("\"keys\":2,\"prefix\":\"shop/prices\",\"watchers\":0,\"writes\":"), "a line each: {open}");
     let [root, alice] = with_users(&member).await;
-    let (head, body) = page(&member.endpoint, "/ui/history?after=0").await;
+    let (head, body) = http_get(&member.endpoint, "/ui/history?after=0").await;
     assert!(head.starts_with("http/1.1 200"), "{head}");
     let history: Value = serde_json::from_str(&body).unwrap();
     assert_eq!((&history["interval_seconds"], &history["samples_max"]), (&10.into(), &360.into()));
@@ -152,15 +152,15 @@ async fn endpoints_with_key_names_enforce_permissions() {
     assert_eq!(status(&member.endpoint, "/metrics").await, 200, "the history is no more open than this");
 
     assert_eq!(status(&member.endpoint, "/debug/member?id=1").await, 403);
-    let (head, body) = page(&member.endpoint, "/debug/prefixes").await;
+    let (head, body) = http_get(&member.endpoint, "/debug/prefixes").await;
     assert!(head.starts_with("http/1.1 403") && body.contains("send the token"), "{head}{body}");
-    assert_eq!(prefixes(&page_for(&member.endpoint, "/debug/prefixes", &alice).await.1), ["shop/prices"]);
+    assert_eq!(prefixes(&http_get_with_token(&member.endpoint, "/debug/prefixes", &alice).await.1), ["shop/prices"]);
     assert_eq!(
-        prefixes(&page_for(&member.endpoint, "/debug/prefixes", &root).await.1),
+        prefixes(&http_get_with_token(&member.endpoint, "/debug/prefixes", &root).await.1),
         ["shop/prices", "secret/plans", ""]
     );
     for (token, code) in [("", 403), (&*alice, 403), (&*root, 200)] {
-        let (head, _) = page_for(&member.endpoint, "/debug/load", token).await;
+        let (head, _) = http_get_with_token(&member.endpoint, "/debug/load", token).await;
         assert!(head.starts_with(&format!("http/1.1 {code}")), "{head}");
     }
 }
@@ -174,7 +174,7 @@ async fn events_findings_and_rendering_need_a_login_and_settings_need_root() {
         assert!(send(&member.endpoint, request, "", "").await.0.starts_with("http/1.1 403"), "{request}");
     }
     for (token, is_root) in [(&root, true), (&alice, false)] {
-        let (head, body) = page_for(&member.endpoint, "/debug/findings", token).await;
+        let (head, body) = http_get_with_token(&member.endpoint, "/debug/findings", token).await;
         assert!(head.starts_with("http/1.1 200") && body.contains("--unsafe-no-fsync") == is_root, "{head}{body}");
     }
     let render = async |body: &str| send(&member.endpoint, "POST /debug/render", &alice, body).await;

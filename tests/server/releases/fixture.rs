@@ -6,7 +6,7 @@ use std::process::Command;
 
 use futures_util::future::join_all;
 use serde_json::Value;
-use test_support::command::text;
+use test_support::command::stdout_of;
 use test_support::member::Member;
 use test_support::wait::until;
 
@@ -70,7 +70,7 @@ impl Fixture {
 
     /// Checks that the single member `a` fails to start, and logs `reason`.
     pub async fn assert_refused(&self, flags: &[&str], reason: &str) {
-        let (code, log) = self.spawn("a", &["a"], flags).ended().await;
+        let (code, log) = self.spawn("a", &["a"], flags).wait_for_exit().await;
         assert_ne!(code, Some(0), "{log}");
         assert!(log.contains(reason), "{log}");
     }
@@ -132,7 +132,7 @@ fn peer_url(name: &str) -> String {
 pub fn ctl(member: &Member, args: &[&str]) -> String {
     let flags =
         ["ctl", "--endpoints", &member.client_url, "--user=root:secret", "--dial-timeout=1m", "--command-timeout=1m"];
-    text(KELSON, &[&flags, args].concat())
+    stdout_of(KELSON, &[&flags, args].concat())
 }
 
 pub fn without_member_list(recorded: &str) -> String {

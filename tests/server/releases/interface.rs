@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
 use serde_json::Value;
-use test_support::command::text;
+use test_support::command::stdout_of;
 use test_support::member::{Member, start_all};
 use test_support::port::free_url;
 use test_support::wait::until;
@@ -88,7 +88,10 @@ impl Servers {
         let address = proxy.trim_start_matches("http://");
         servers.spawn(directory, &format!("grpc-proxy start --endpoints={client} --listen-addr={address}"));
         await_route(proxy, "/health").await;
-        text(KELSON, &["ctl", "--endpoints", proxy, "--dial-timeout=1m", "--command-timeout=1m", "put", "/a/b", "c"]);
+        stdout_of(
+            KELSON,
+            &["ctl", "--endpoints", proxy, "--dial-timeout=1m", "--command-timeout=1m", "put", "/a/b", "c"],
+        );
         let standby = &urls["standby"];
         servers.spawn(
             directory,

@@ -30,14 +30,14 @@ use test_support::wait::until;
 use tonic::Code;
 
 use crate::api::gateway::{Http, result};
-use crate::helpers::grpc::{put_op, refusal, refused, then, txn_op};
+use crate::helpers::grpc::{error_of, grpc_error, put_op, txn_op, unconditional_txn};
 
 /// The releases that have a directory in `tests/fixtures`, oldest first.
 const RELEASES: [&str; 3] = ["816d222", "a1a0f98", "59016ed"];
 /// The releases with data files and `kelson undo`.
 const SINCE_59016ED: &[&str] = RELEASES.split_at(2).1;
 /// Fields that differ between runs.
-const OWN: [&str; 4] = ["TTL", "clientURLs", "raft_term", "token"];
+const VOLATILE_FIELDS: [&str; 4] = ["TTL", "clientURLs", "raft_term", "token"];
 /// The tar format's block size.
 const BLOCK_BYTES: usize = 512;
 const PIECE_BYTES: usize = 64 << 10;
@@ -90,13 +90,13 @@ pub fn unpack(fixture: &Path, into: &Path) {
     }
 }
 
-fn settle(answer: &mut Value, ignored: &[&str]) {
-    match answer {
+fn normalize(response: &mut Value, ignored: &[&str]) {
+    match response {
         Value::Object(fields) => {
-            fields.retain(|name, _| !OWN.contains(&name.as_str()) && !ignored.contains(&name.as_str()));
-            fields.values_mut().for_each(|value| settle(value, ignored));
+            fields.retain(|name, _| !VOLATILE_FIELDS.contains(&name.as_str()) && !ignored.contains(&name.as_str()));
+            fields.values_mut().for_each(|value| normalize(value, ignored));
         }
-        Value::Array(items) => items.iter_mut().for_each(|item| settle(item, ignored)),
+        Value::Array(items) => items.iter_mut().for_each(|item| normalize(item, ignored)),
         _ => {}
     }
 }
@@ -118,7 +118,7 @@ async fn compare(endpoint: &str, recorded: &str, ignored: &[&str]) {
         let request = format!("POST /v3/{path}");
         let shown = [("authorization", &*token)];
         let headers = &shown[..usize::from(!token.is_empty())];
-        let mut answer = if path == "watch" {
+        let mut response = if path == "watch" {
             http.send(&request, headers, &format!(r#"{{"create_request":{body}}}"#)).await;
             events(&mut http, then.as_array().unwrap().len()).await
         } else {
@@ -126,12 +126,12 @@ async fn compare(endpoint: &str, recorded: &str, ignored: &[&str]) {
             let head = http.head().await;
             serde_json::from_str(&http.body(&head).await).unwrap()
         };
-        if let Some(given) = answer["token"].as_str() {
+        if let Some(given) = response["token"].as_str() {
             token = given.to_owned();
         }
-        settle(&mut answer, ignored);
-        settle(&mut then, ignored);
-        assert!(answer == then, "{path} {body}:\nthen: {then}\nnow:  {answer}");
+        normalize(&mut response, ignored);
+        normalize(&mut then, ignored);
+        assert!(response == then, "{path} {body}:\nthen: {then}\nnow:  {response}");
     }
 }
 
@@ -158,7 +158,7 @@ fn assert_converted(data: &Path) {
 
 /// Starts a member on the fixture's directory `name` and checks its responses. The state
 /// subdirectory `lost`, if given, is deleted first.
-async fn goes_on(fixture: &Path, name: &str, lost: Option<&str>) {
+async fn assert_upgrades(fixture: &Path, name: &str, lost: Option<&str>) {
     let directory = tempfile::tempdir().unwrap();
     unpack(fixture, directory.path());
     let data = directory.path().join(name);
@@ -223,31 +223,31 @@ async fn library_opens_data_of_previous_release() {
 #[tokio::test]
 async fn opens_data_of_stopped_previous_release() {
     for fixture in fixtures() {
-        goes_on(&fixture, "stopped", None).await;
+        assert_upgrades(&fixture, "stopped", None).await;
         // Repeat without the index image and blob files.
-        goes_on(&fixture, "stopped", Some("records")).await;
+        assert_upgrades(&fixture, "stopped", Some("records")).await;
     }
 }
 
 #[tokio::test]
 async fn opens_data_of_killed_previous_release() {
     for fixture in fixtures() {
-        goes_on(&fixture, "killed", None).await;
-        goes_on(&fixture, "killed", Some("checkpoint")).await;
+        assert_upgrades(&fixture, "killed", None).await;
+        assert_upgrades(&fixture, "killed", Some("checkpoint")).await;
     }
 }
 
 #[tokio::test]
 async fn opens_encrypted_data_of_previous_release() {
     for fixture in fixtures() {
-        goes_on(&fixture, "encrypted", None).await;
-        goes_on(&fixture, "encrypted", Some("checkpoint")).await;
+        assert_upgrades(&fixture, "encrypted", None).await;
+        assert_upgrades(&fixture, "encrypted", Some("checkpoint")).await;
     }
 }
 
 /// Returns a put nested in `levels` transactions.
 fn nested(levels: usize) -> pb::TxnRequest {
-    (1..levels).fold(then(vec![put_op("deep", "v")]), |inner, _| then(vec![txn_op(inner)]))
+    (1..levels).fold(unconditional_txn(vec![put_op("deep", "v")]), |inner, _| unconditional_txn(vec![txn_op(inner)]))
 }
 
 /// An older member exits on an entry that it cannot decode, and an unreachable member may come back
@@ -268,9 +268,10 @@ async fn new_entry_formats_require_support_from_all_members() {
         let (mut kv, mut maintenance) = (KvClient::new(channel.clone()), MaintenanceClient::new(channel));
         let before = kv.txn(nested(50)).await.unwrap().into_inner().header.unwrap().revision;
         // Retry, because on a busy machine the running peer may respond late and be named instead.
-        let is_named = async || refusal(kv.clone().txn(nested(51)).await) == refused(Code::FailedPrecondition, &text);
+        let is_named =
+            async || error_of(kv.clone().txn(nested(51)).await) == grpc_error(Code::FailedPrecondition, &text);
         until("the member is named", is_named).await;
-        assert_eq!(refusal(maintenance.downgrade(downgrade.clone()).await).0, Code::FailedPrecondition);
+        assert_eq!(error_of(maintenance.downgrade(downgrade.clone()).await).0, Code::FailedPrecondition);
         let after = kv.txn(nested(1)).await.unwrap().into_inner().header.unwrap().revision;
         assert_eq!(after, before + 1, "nothing was done");
     }

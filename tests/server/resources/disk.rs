@@ -8,11 +8,11 @@ use kelson::config::DiskReserve;
 use kelson::proto::etcdserverpb as pb;
 use test_support::member::{Member, start_all};
 use test_support::namespaces::can_mount;
-use test_support::wait::{PATIENCE, until, until_stalled};
+use test_support::wait::{WAIT_TIMEOUT, until, until_stalled};
 use tonic::Code;
 
 use crate::helpers::clients::Connect;
-use crate::helpers::grpc::{delete, put, put_op, range, refusal, refused, then};
+use crate::helpers::grpc::{delete, error_of, grpc_error, put, put_op, range, unconditional_txn};
 use crate::helpers::test_server::TestServer;
 use crate::helpers::{KELSON, embedded_cluster};
 use crate::storage::data_files::{INDEX, data_files};
@@ -47,8 +47,8 @@ async fn low_disk_space_rejects_only_growing_writes_until_space_returns() {
     // No disk can satisfy this reserve.
     let member = TestServer::start_with(on_disk(dir.path(), DiskReserve::Bytes(u64::MAX / 4))).await;
     until("the alarm is raised", || async { !alarms(&member).await.is_empty() }).await;
-    let full = refused(Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded");
-    assert_eq!(refusal(member.kv().put(put("k", "w")).await), full);
+    let full = grpc_error(Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded");
+    assert_eq!(error_of(member.kv().put(put("k", "w")).await), full);
     assert_eq!(member.get("k").await.as_deref(), Some("v"));
     member.kv().delete_range(delete("k", "")).await.unwrap();
     let compact = pb::CompactionRequest { revision: revision + 1, physical: true };
@@ -77,8 +77,8 @@ async fn memory_pressure_rejects_writes_until_limit_is_raised() {
         status.unwrap().into_inner().errors.iter().any(|error| error.contains("NOSPACE"))
     };
     until("the alarm is raised", is_raised).await;
-    let full = refused(Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded");
-    assert_eq!(refusal(client.kv(0).put(put("k", "v")).await), full);
+    let full = grpc_error(Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded");
+    assert_eq!(error_of(client.kv(0).put(put("k", "v")).await), full);
 
     // Tombstones take memory too, so a delete must follow a compaction.
     let rejection = client.kv(0).delete_range(delete("k", "")).await.unwrap_err();
@@ -123,7 +123,7 @@ async fn compaction_frees_space_on_a_nearly_full_disk() {
         if result.is_ok() {
             (written, rejections) = (written + 1, 0);
         } else {
-            assert_eq!(refusal(result).0, Code::ResourceExhausted);
+            assert_eq!(error_of(result).0, Code::ResourceExhausted);
             rejections += 1;
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -166,7 +166,7 @@ async fn burst_of_writes_leaves_the_space_for_a_flush() {
                 }
             });
         }
-        tokio::time::timeout(5 * PATIENCE, writers.join_all()).await.expect("the disk fills up");
+        tokio::time::timeout(5 * WAIT_TIMEOUT, writers.join_all()).await.expect("the disk fills up");
 
         let client = members[0].client();
         let free_space_and_write = async || {
@@ -199,7 +199,7 @@ async fn lost_quorum_is_not_reported_as_a_full_disk() {
     let (request, mut writers) = (put("k", &"v".repeat(1 << 20)), tokio::task::JoinSet::new());
     for _ in 0..64 {
         let (mut kv, request) = (members[0].client().kv(0), request.clone());
-        writers.spawn(async move { refusal(kv.put(request).await) });
+        writers.spawn(async move { error_of(kv.put(request).await) });
     }
     for (_, message) in writers.join_all().await {
         assert!(!message.contains("space exceeded"), "{message}");
@@ -256,7 +256,7 @@ async fn serves_a_store_larger_than_memory() {
         // A write may time out while the flusher lags. The comparison makes a retry harmless.
         let version = Some(pb::compare::TargetUnion::Version(0));
         let is_absent = pb::Compare { key: key(first).into(), target_union: version, ..Default::default() };
-        let txn = pb::TxnRequest { compare: vec![is_absent], ..then(puts) };
+        let txn = pb::TxnRequest { compare: vec![is_absent], ..unconditional_txn(puts) };
         let is_written = async || member.client().kv(0).txn(txn.clone()).await.is_ok();
         until_stalled(dir.path(), "a write succeeds", is_written).await;
     }
@@ -276,7 +276,10 @@ async fn serves_a_store_larger_than_memory() {
                 target_union: Some(pb::compare::TargetUnion::Version(1)),
                 ..Default::default()
             };
-            let txn = pb::TxnRequest { compare: vec![is_second], ..then(vec![put_op(&key(number), &value(number))]) };
+            let txn = pb::TxnRequest {
+                compare: vec![is_second],
+                ..unconditional_txn(vec![put_op(&key(number), &value(number))])
+            };
             assert!(kv.txn(txn).await.unwrap().into_inner().succeeded);
         }
         let page = pb::RangeRequest { limit: 500, ..range(&key(20_000), "z") };
@@ -326,13 +329,13 @@ async fn member_with_corrupt_state_fetches_it_from_a_peer() {
 }
 
 /// Corrupts an entry in the middle of the WAL, which is followed by acknowledged entries.
-fn damage_log(log: &Path) {
+fn corrupt_wal(log: &Path) {
     let segment = log.join("0000000001.log");
     let mut bytes = std::fs::read(&segment).unwrap();
     let places: Vec<usize> = (0..bytes.len() - 8).filter(|&at| bytes[at..].starts_with(b"/marked/")).collect();
     assert!(!places.is_empty());
-    for place in places {
-        bytes[place] ^= 1;
+    for index in places {
+        bytes[index] ^= 1;
     }
     std::fs::write(&segment, bytes).unwrap();
 }
@@ -345,7 +348,7 @@ async fn member_with_corrupt_wal_resyncs_before_voting() {
     let on_disk = |config: Config| Config { data_dir: Some(dir.path().join(&config.name)), ..config };
     let configs: Vec<_> = embedded_cluster::configs(3).into_iter().map(on_disk).collect();
     let mut servers = embedded_cluster::start(configs.clone()).await;
-    let leader = embedded_cluster::leader_at(&servers).await;
+    let leader = embedded_cluster::leader_index(&servers).await;
     let (lagging, damaged) = ((leader + 1) % 3, (leader + 2) % 3);
     let ids: Vec<u64> = servers.iter().map(embedded_cluster::id).collect();
     let mut kv = pb::kv_client::KvClient::new(embedded_cluster::channel(&servers[leader]).await);
@@ -358,7 +361,7 @@ async fn member_with_corrupt_wal_resyncs_before_voting() {
     }
     running[damaged].take().unwrap().shutdown().await;
     let data = dir.path().join(&configs[damaged].name).join("member");
-    damage_log(&data.join("log"));
+    corrupt_wal(&data.join("log"));
     let refusal = kelson::Server::start(configs[damaged].clone()).await.err().expect("it is damaged").to_string();
     assert!(refusal.contains("corrupt at byte") && refusal.contains("--resync-from-peers"), "{refusal}");
 

@@ -14,7 +14,7 @@ use test_support::wait::until;
 use crate::backup::network::s3;
 use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
-use crate::helpers::grpc::{delete, put, range, then};
+use crate::helpers::grpc::{delete, put, range, unconditional_txn};
 use crate::helpers::processes::{self, start_three};
 
 const VALUE_BYTES: usize = 128 << 10;
@@ -154,7 +154,7 @@ async fn keys_without_values_fill_the_disk_and_can_all_be_deleted() {
     };
     for _ in 0..KEYS {
         // A data file has each key twice.
-        let txn = then((0..VALUE_BYTES / KEY_BYTES / 2).map(new_key).collect());
+        let txn = unconditional_txn((0..VALUE_BYTES / KEY_BYTES / 2).map(new_key).collect());
         until("a write succeeds", async || member.client().kv(0).txn(txn.clone()).await.is_ok()).await;
     }
     assert!(!member.log().contains("raising alarm"), "{}", member.log());
@@ -185,9 +185,9 @@ async fn lagging_follower_returns_without_space_for_a_second_copy() {
     }
     start_all(&mut members).await;
     package.close().unwrap();
-    let place = processes::leader(&members).await;
-    let leader = &members[place];
-    let follower = &members[(place + 1) % 3];
+    let position = processes::leader(&members).await;
+    let leader = &members[position];
+    let follower = &members[(position + 1) % 3];
     write(leader, 0..KEYS / 2).await;
     until("the follower has the first half", async || count(follower).await == Some(KEYS / 2)).await;
     follower.signal(Signal::STOP);
@@ -216,7 +216,7 @@ async fn unwritable_leader_fails_its_probes_and_stops_only_if_the_fault_lasts() 
     await_probes(200).await;
 
     fs::rename(&state, &moved).unwrap();
-    let (code, log) = sick.ended().await;
+    let (code, log) = sick.wait_for_exit().await;
     assert!(code == Some(1) && log.contains("cannot write its files (") && !log.contains("raising alarm"), "{log}");
     write(&members[0], 0..1).await;
 }

@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 
 use crate::helpers::KELSON;
 use crate::helpers::clients::{Client, Connect};
-use crate::helpers::grpc::{self, Duplex, put_op, range, then};
+use crate::helpers::grpc::{self, Duplex, put_op, range, unconditional_txn};
 use crate::helpers::processes::leader;
 
 /// Enough keys that the process's baseline memory is a small fraction of the total.
@@ -22,18 +22,18 @@ const TXNS: usize = 1500;
 const PUTS: usize = 128;
 
 /// The per-component memory breakdown from `/debug/memory`.
-struct Split(Value);
+struct MemoryBreakdown(Value);
 
-impl Split {
+impl MemoryBreakdown {
     async fn of(member: &Member) -> Self {
         let address = member.client_url.strip_prefix("http://").unwrap();
         let mut socket = TcpStream::connect(address).await.unwrap();
         let request = format!("GET /debug/memory HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
         socket.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        socket.read_to_string(&mut answer).await.unwrap();
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
-        assert!(head.starts_with("HTTP/1.1 200"), "{answer}");
+        let mut response = String::new();
+        socket.read_to_string(&mut response).await.unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
+        assert!(head.starts_with("HTTP/1.1 200"), "{response}");
         Self(serde_json::from_str(body).unwrap())
     }
 
@@ -50,7 +50,7 @@ impl Split {
 
     /// Returns true if at most 15% of RSS is unattributed and the components exceed RSS by at most
     /// 15%.
-    fn is_known(&self) -> bool {
+    fn accounts_for_rss(&self) -> bool {
         let resident = self.0["resident_bytes"].as_u64().unwrap();
         let all: u64 = self.parts().map(|(_, bytes)| bytes).sum();
         self.part("other") * 100 <= resident * 15 && all * 100 <= resident * 115
@@ -63,19 +63,19 @@ async fn memory_report_accounts_for_most_of_rss() {
     let mut member = Member::new(KELSON, directory.path(), "m");
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
-    let idle = Split::of(&member).await;
+    let idle = MemoryBreakdown::of(&member).await;
     let mut kv = member.client().kv(0);
     for txn in 0..TXNS {
         let key = |put| format!("/registry/configmaps/namespace-{}/name-{txn:05}-{put:03}", txn % 50);
-        kv.txn(then((0..PUTS).map(|put| put_op(&key(put), "a small value")).collect())).await.unwrap();
+        kv.txn(unconditional_txn((0..PUTS).map(|put| put_op(&key(put), "a small value")).collect())).await.unwrap();
     }
-    let full = Split::of(&member).await;
+    let full = MemoryBreakdown::of(&member).await;
     let keys = (TXNS * PUTS) as u64;
     let grown = full.part("index") - idle.part("index");
     assert!((keys * 32..keys * 60).contains(&grown), "{}", full.0);
     // Poll, because RSS and the breakdown are not sampled together, and the index updates its
     // figure only after a commit.
-    until("it is known what memory is used for", async || Split::of(&member).await.is_known()).await;
+    until("it is known what memory is used for", async || MemoryBreakdown::of(&member).await.accounts_for_rss()).await;
 }
 
 #[tokio::test]
@@ -99,7 +99,7 @@ async fn inspect_prints_memory_breakdown_of_running_member() {
         for part in ["index", "records", "history", "log", "checkpoint", "connections", "watchers", "allocator"] {
             assert!(parts.contains_key(part), "{part}: {text}");
         }
-        assert_eq!(parts.len(), Split::of(&member).await.parts().count(), "{text}");
+        assert_eq!(parts.len(), MemoryBreakdown::of(&member).await.parts().count(), "{text}");
         assert_eq!([parts["history"].trim(), parts["watchers"].trim()], ["1.0 MB", "0 B"], "{text}");
     }
     member.stop().await;
@@ -110,7 +110,7 @@ async fn inspect_prints_memory_breakdown_of_running_member() {
 /// Number of objects that are rewritten in each round. All rounds together write 64 MiB.
 const OBJECTS: usize = 2048;
 const OBJECT_BYTES: usize = 4096;
-const OBJECTS_AT_ONCE: usize = 16;
+const OBJECTS_PER_BATCH: usize = 16;
 const ROUNDS: usize = 8;
 /// The newest 8 MiB of history stay on the heap, and older history is flushed 4 MiB at a time. The
 /// previous records take the same amount again.
@@ -126,7 +126,7 @@ fn object_value(object: usize, round: usize) -> String {
 
 /// The revision that wrote an object in a round.
 fn object_revision(object: usize, round: usize) -> i64 {
-    (2 + (round * OBJECTS + object) / OBJECTS_AT_ONCE) as i64
+    (2 + (round * OBJECTS + object) / OBJECTS_PER_BATCH) as i64
 }
 
 #[track_caller]
@@ -136,9 +136,9 @@ fn assert_is_object(record: &kelson::proto::Record, object: usize, round: usize)
     assert!(record.value() == object_value(object, round).as_bytes(), "the value of {object} in round {round}");
 }
 
-async fn await_past_off_the_heap(member: &Member) {
+async fn wait_for_history_flush(member: &Member) {
     until("the past has left the heap", async || {
-        let split = Split::of(member).await;
+        let split = MemoryBreakdown::of(member).await;
         // `other` is allocated memory that no component accounts for.
         let [records, history, index, other] = ["records", "history", "index", "other"].map(|part| split.part(part));
         println!("records {records}, history {history}, index {index}, other {other}");
@@ -156,18 +156,18 @@ async fn uncompacted_history_leaves_the_heap_and_stays_readable() {
     member.ready().await;
     let client = member.client();
     let hash_at = async |revision| {
-        let answer = client.maintenance(0).hash_kv(pb::HashKvRequest { revision }).await;
-        answer.unwrap().into_inner().hash
+        let response = client.maintenance(0).hash_kv(pb::HashKvRequest { revision }).await;
+        response.unwrap().into_inner().hash
     };
     let (mut kv, mut hashes) = (client.kv(0), Vec::new());
     for round in 0..ROUNDS {
-        for first in (0..OBJECTS).step_by(OBJECTS_AT_ONCE) {
+        for first in (0..OBJECTS).step_by(OBJECTS_PER_BATCH) {
             let put = |object| put_op(&object_key(object), &object_value(object, round));
-            kv.txn(then((first..first + OBJECTS_AT_ONCE).map(put).collect())).await.unwrap();
+            kv.txn(unconditional_txn((first..first + OBJECTS_PER_BATCH).map(put).collect())).await.unwrap();
         }
         hashes.push(hash_at(object_revision(OBJECTS - 1, round)).await);
     }
-    await_past_off_the_heap(&member).await;
+    wait_for_history_flush(&member).await;
 
     for (round, hash) in hashes.into_iter().enumerate() {
         let revision = object_revision(OBJECTS - 1, round);
@@ -194,7 +194,7 @@ async fn uncompacted_history_leaves_the_heap_and_stays_readable() {
             seen += 1;
         }
     }
-    await_past_off_the_heap(&member).await;
+    wait_for_history_flush(&member).await;
 }
 
 /// Without a cgroup, only the member itself keeps a full list from making all data resident.
@@ -203,21 +203,21 @@ async fn rss_stays_near_limit_with_three_times_as_much_data() {
     const LIMIT_BYTES: u64 = 128 << 20;
     const KEYS: usize = 3 * LIMIT_BYTES as usize / VALUE_BYTES;
     const VALUE_BYTES: usize = 16 << 10;
-    const AT_ONCE: usize = 32;
+    const BATCH_KEYS: usize = 32;
     let directory = tempfile::tempdir().unwrap();
     let mut member = Member::new(KELSON, directory.path(), "m").with_flags(&[format!("--memory-limit={LIMIT_BYTES}")]);
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     let value = |number: usize| format!("{number:08}").repeat(VALUE_BYTES / 8);
     let assert_is_near = |member: &Member, after: &str| {
-        let peak = member.peak_bytes();
+        let peak = member.peak_rss_bytes();
         println!("{} MiB after {after}", peak >> 20);
         assert!(peak <= LIMIT_BYTES * 5 / 4, "{} MiB after {after}", peak >> 20);
     };
     let mut kv = member.client().kv(0);
-    for first in (0..KEYS).step_by(AT_ONCE) {
-        let puts = (first..first + AT_ONCE).map(|number| put_op(&object_key(number), &value(number)));
-        kv.txn(then(puts.collect())).await.unwrap();
+    for first in (0..KEYS).step_by(BATCH_KEYS) {
+        let puts = (first..first + BATCH_KEYS).map(|number| put_op(&object_key(number), &value(number)));
+        kv.txn(unconditional_txn(puts.collect())).await.unwrap();
     }
     assert_is_near(&member, "writing");
     for life in ["reading", "a stop", "a kill"] {
@@ -232,10 +232,10 @@ async fn rss_stays_near_limit_with_three_times_as_much_data() {
         }
         let client = member.client();
         let mut kv = client.kv(0);
-        for first in (0..KEYS).step_by(4 * AT_ONCE) {
-            let page = pb::RangeRequest { limit: 4 * AT_ONCE as i64, ..range(&object_key(first), "0") };
+        for first in (0..KEYS).step_by(4 * BATCH_KEYS) {
+            let page = pb::RangeRequest { limit: 4 * BATCH_KEYS as i64, ..range(&object_key(first), "0") };
             let page = kv.range(page).await.unwrap().into_inner().kvs;
-            assert_eq!(page.len(), 4 * AT_ONCE);
+            assert_eq!(page.len(), 4 * BATCH_KEYS);
             assert!(page.iter().zip(first..).all(|(record, number)| record.value() == value(number).as_bytes()));
         }
         for number in (0..500).map(|step| step * 7919 % KEYS) {
@@ -269,8 +269,8 @@ async fn follower_catches_up_by_snapshot_with_data_above_memory_limit() {
     const SNAPSHOT_LOG_BYTES: usize = 32 << 20;
     const KEYS: usize = (LIMIT_BYTES + SNAPSHOT_LOG_BYTES) / VALUE_BYTES;
     const VALUE_BYTES: usize = 64 << 10;
-    const AT_ONCE: usize = 16;
-    const EARLY: usize = 4 * AT_ONCE;
+    const BATCH_KEYS: usize = 16;
+    const EARLY: usize = 4 * BATCH_KEYS;
     let directory = tempfile::tempdir().unwrap();
     let flags = [
         format!("--memory-limit={LIMIT_BYTES}"),
@@ -288,15 +288,15 @@ async fn follower_catches_up_by_snapshot_with_data_above_memory_limit() {
         until_stalled(directory.path(), "a write succeeds", is_written).await;
     };
     let write = async |client: &Client, numbers: std::ops::Range<usize>| {
-        for first in numbers.step_by(AT_ONCE) {
+        for first in numbers.step_by(BATCH_KEYS) {
             let put = async |number| put(client, &object_key(number), &value(number)).await;
-            futures_util::future::join_all((first..first + AT_ONCE).map(put)).await;
+            futures_util::future::join_all((first..first + BATCH_KEYS).map(put)).await;
         }
     };
     write(&Client::of(&members), 0..EARLY).await;
     let follower = (leader(&members).await + 1) % members.len();
-    let mut laggard = members.remove(follower);
-    laggard.stop().await;
+    let mut lagging = members.remove(follower);
+    lagging.stop().await;
 
     let others = Client::of(&members);
     write(&others, EARLY..KEYS).await;
@@ -304,24 +304,24 @@ async fn follower_catches_up_by_snapshot_with_data_above_memory_limit() {
         until_stalled(directory.path(), "the log is purged", async || member.log().contains("compacted Raft logs"))
             .await;
     }
-    laggard.restart();
+    lagging.restart();
     // Keep writing while the follower catches up.
     write(&others, KEYS..KEYS + EARLY).await;
-    until_stalled(directory.path(), "it has a snapshot", async || laggard.log().contains("snapshot installed")).await;
+    until_stalled(directory.path(), "it has a snapshot", async || lagging.log().contains("snapshot installed")).await;
     put(&others, "last", "").await;
-    members.insert(0, laggard);
+    members.insert(0, lagging);
 
     let all = Client::of(&members);
     let mut hashes = Vec::new();
-    for place in 0..members.len() {
+    for position in 0..members.len() {
         until_stalled(directory.path(), "it has everything", async || {
-            matches!(all.get(place, "last").await, Ok(Some(_)))
+            matches!(all.get(position, "last").await, Ok(Some(_)))
         })
         .await;
         // A write that timed out may have been applied twice, so the revision is read back.
         let last = pb::RangeRequest { serializable: true, ..range("last", "") };
-        let revision = all.kv(place).range(last).await.unwrap().into_inner().kvs[0].create_revision();
-        hashes.push(all.maintenance(place).hash_kv(pb::HashKvRequest { revision }).await.unwrap().into_inner().hash);
+        let revision = all.kv(position).range(last).await.unwrap().into_inner().kvs[0].create_revision();
+        hashes.push(all.maintenance(position).hash_kv(pb::HashKvRequest { revision }).await.unwrap().into_inner().hash);
     }
     assert_eq!(hashes, [hashes[0]; 3]);
     for first in (0..KEYS + EARLY).step_by(EARLY) {

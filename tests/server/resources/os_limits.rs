@@ -15,12 +15,12 @@ use crate::helpers::clients::Connect;
 const MIB: usize = 1 << 20;
 
 /// A member whose data and backups are on a tmpfs that reports no size.
-struct Machine {
+struct LimitedMember {
     member: Member,
     dir: TempDir,
 }
 
-impl Machine {
+impl LimitedMember {
     async fn start(flags: &[&str]) -> Option<Self> {
         if !can_mount() {
             return None;
@@ -38,7 +38,7 @@ impl Machine {
         Some(Self { member, dir })
     }
 
-    fn set(&self, file: &str, limit: impl ToString) {
+    fn set_limit(&self, file: &str, limit: impl ToString) {
         fs::write(self.dir.path().join("cgroup").join(file), limit.to_string()).unwrap();
     }
 
@@ -47,28 +47,28 @@ impl Machine {
         self.member.client().kv(0).put(put).await.is_ok()
     }
 
-    async fn logs(&self, text: &str) {
+    async fn wait_for_log(&self, text: &str) {
         until(text, async || self.member.log().contains(text)).await;
     }
 }
 
 #[tokio::test]
 async fn the_memory_limit_follows_the_cgroup() {
-    let Some(machine) = Machine::start(&[]).await else { return };
+    let Some(machine) = LimitedMember::start(&[]).await else { return };
     for (file, mebibytes) in [("memory.max", 2), ("memory.high", 3)] {
-        machine.set(file, mebibytes * MIB);
-        machine.logs(&format!(" of {mebibytes} MiB are used")).await;
+        machine.set_limit(file, mebibytes * MIB);
+        machine.wait_for_log(&format!(" of {mebibytes} MiB are used")).await;
         until("writes are rejected", async || !machine.accepts(b"v").await).await;
-        machine.set(file, "max");
+        machine.set_limit(file, "max");
         until("writes are accepted", async || machine.accepts(b"v").await).await;
     }
 }
 
 #[tokio::test]
 async fn data_on_tmpfs_counts_as_memory_until_it_is_compacted() {
-    let Some(machine) = Machine::start(&[]).await else { return };
-    machine.set("memory.max", 384 * MIB);
-    machine.logs("memory limit has changed").await;
+    let Some(machine) = LimitedMember::start(&[]).await else { return };
+    machine.set_limit("memory.max", 384 * MIB);
+    machine.wait_for_log("memory limit has changed").await;
     let (mut value, mut written) = (vec![0; MIB], 0);
     while !machine.member.log().contains("by files on tmpfs") {
         getrandom::fill(&mut value).unwrap();
@@ -79,17 +79,17 @@ async fn data_on_tmpfs_counts_as_memory_until_it_is_compacted() {
     let deleted = kv.delete_range(pb::DeleteRangeRequest { key: "k".into(), ..Default::default() }).await.unwrap();
     let revision = deleted.into_inner().header.unwrap().revision;
     kv.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
-    machine.logs("clearing alarm NOSPACE").await;
+    machine.wait_for_log("clearing alarm NOSPACE").await;
 }
 
 #[tokio::test]
 async fn a_file_system_without_a_size_is_not_full() {
     let flags = ["--backup-dir=tmpfs/backups", "--snapshot-count=2", "--snapshot-log-bytes=1"];
-    let Some(machine) = Machine::start(&flags).await else { return };
+    let Some(machine) = LimitedMember::start(&flags).await else { return };
     for _ in 0..5 {
         assert!(machine.accepts(b"v").await);
     }
-    machine.logs("backup written").await;
-    machine.logs("saved snapshot").await;
+    machine.wait_for_log("backup written").await;
+    machine.wait_for_log("saved snapshot").await;
     assert!(!machine.member.log().contains("disk full"), "{}", machine.member.log());
 }

@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 use tonic::IntoRequest;
 
 use crate::api::raw_requests::put_compressed;
-use crate::helpers::grpc::{Duplex, delete, put, put_op, range, then, unchanged_since};
+use crate::helpers::grpc::{Duplex, delete, put, put_op, range, unchanged_since, unconditional_txn};
 use crate::helpers::test_server::TestServer;
 
 async fn start(path: &Path, filter: &str, sample: u32) -> TestServer {
@@ -28,14 +28,14 @@ async fn start(path: &Path, filter: &str, sample: u32) -> TestServer {
 }
 
 /// Returns the audit entries for `method`. The log is complete once the member has shut down.
-fn lines(path: &Path, method: &str) -> Vec<Value> {
+fn audit_entries(path: &Path, method: &str) -> Vec<Value> {
     let text = fs::read_to_string(path).unwrap();
     let lines = text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     lines.filter(|line| line["method"].as_str().is_some_and(|known| known.ends_with(method))).collect()
 }
 
 /// Returns the named fields of an audit entry as an array.
-fn part(line: &Value, names: &[&str]) -> Value {
+fn select_fields(line: &Value, names: &[&str]) -> Value {
     names.iter().map(|name| line[*name].clone()).collect::<Vec<_>>().into()
 }
 
@@ -55,7 +55,7 @@ async fn grpc_and_gateway_calls_are_audited() {
     put_compressed(&member, &put("zipped", "hello")).await;
     member
         .kv()
-        .txn(pb::TxnRequest { compare: vec![unchanged_since("t", 0)], ..then(vec![put_op("t", "x")]) })
+        .txn(pb::TxnRequest { compare: vec![unchanged_since("t", 0)], ..unconditional_txn(vec![put_op("t", "x")]) })
         .await
         .unwrap();
     member.range(range("a", "b")).await;
@@ -71,30 +71,36 @@ async fn grpc_and_gateway_calls_are_audited() {
     post(&member, "/v3/kv/put", r#"{"key":"anNvbg==","valu"#).await;
     member.shutdown().await;
 
-    let puts = lines(&path, "KV/Put");
+    let puts = audit_entries(&path, "KV/Put");
     let hash = "2cf24dba5fb0a30e26e83b2ac5b9e29e1b161e5c1fa7425e73043362938b9824";
     let hello = json!({ "value": { "bytes": 5, "sha256": hash } });
-    let shown = part(&puts[0], &["user", "key", "request", "revision", "result"]);
+    let shown = select_fields(&puts[0], &["user", "key", "request", "revision", "result"]);
     assert_eq!(shown, json!([null, "a", hello, 2, "OK"]), "{}", puts[0]);
     assert!(puts[0]["client"].as_str().unwrap().starts_with("127.0.0.1:") && puts[0]["duration_seconds"].is_f64());
     assert!(puts[0]["time"].as_str().unwrap().ends_with('Z'));
-    assert_eq!(part(&puts[1], &["key", "request", "revision"]), json!(["zipped", hello, 3]), "compressed");
-    assert_eq!(part(&puts[2], &["key", "revision", "result"]), json!(["json", 6, "OK"]), "by the gateway: {}", puts[2]);
-    assert_eq!(part(&puts[3], &["key", "result"]), json!([null, "InvalidArgument"]), "no JSON: {}", puts[3]);
+    assert_eq!(select_fields(&puts[1], &["key", "request", "revision"]), json!(["zipped", hello, 3]), "compressed");
+    assert_eq!(
+        select_fields(&puts[2], &["key", "revision", "result"]),
+        json!(["json", 6, "OK"]),
+        "by the gateway: {}",
+        puts[2]
+    );
+    assert_eq!(select_fields(&puts[3], &["key", "result"]), json!([null, "InvalidArgument"]), "no JSON: {}", puts[3]);
     assert!(puts[3]["client"].as_str().unwrap().starts_with("127.0.0.1:") && puts[3]["error"].is_string());
-    let txn = &lines(&path, "KV/Txn")[0];
-    assert_eq!(part(txn, &["key", "revision"]), json!(["t", 4]));
+    let txn = &audit_entries(&path, "KV/Txn")[0];
+    assert_eq!(select_fields(txn, &["key", "revision"]), json!(["t", 4]));
     assert_eq!(txn["request"]["success"][0]["request_put"]["key"], "t", "{txn}");
-    assert_eq!(part(&lines(&path, "KV/Range")[0], &["key", "range_end"]), json!(["a", "b"]));
-    let refused = &lines(&path, "KV/Compact")[0];
+    assert_eq!(select_fields(&audit_entries(&path, "KV/Range")[0], &["key", "range_end"]), json!(["a", "b"]));
+    let refused = &audit_entries(&path, "KV/Compact")[0];
     let text = "etcdserver: mvcc: required revision is a future revision";
-    assert_eq!(part(refused, &["result", "error"]), json!(["OutOfRange", text]));
-    assert_eq!(lines(&path, "Lease/LeaseGrant")[0]["request"]["ID"], "7");
-    let renewals: Vec<_> = lines(&path, "LeaseKeepAlive").iter().map(|line| line["request"]["ID"].clone()).collect();
+    assert_eq!(select_fields(refused, &["result", "error"]), json!(["OutOfRange", text]));
+    assert_eq!(audit_entries(&path, "Lease/LeaseGrant")[0]["request"]["ID"], "7");
+    let renewals: Vec<_> =
+        audit_entries(&path, "LeaseKeepAlive").iter().map(|line| line["request"]["ID"].clone()).collect();
     assert_eq!(renewals, ["7", "8"]);
-    assert_eq!(lines(&path, "Cluster/MemberList").len(), 1);
-    assert!(!lines(&path, "Maintenance/Status").is_empty());
-    assert_eq!(lines(&path, "Lock/Lock")[0]["key"], "l");
+    assert_eq!(audit_entries(&path, "Cluster/MemberList").len(), 1);
+    assert!(!audit_entries(&path, "Maintenance/Status").is_empty());
+    assert_eq!(audit_entries(&path, "Lock/Lock")[0]["key"], "l");
     assert!(!fs::read_to_string(&path).unwrap().contains("hello"));
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
 }
@@ -133,11 +139,12 @@ async fn audit_log_has_users_and_all_rejections_but_no_secrets() {
 
     let text = fs::read_to_string(&path).unwrap();
     assert!(!text.contains("hunter") && !text.contains(&token), "{text}");
-    let failed = &lines(&path, "Auth/Authenticate")[0];
-    assert_eq!(part(failed, &["request", "result"]), json!([{ "name": "bob" }, "InvalidArgument"]));
-    let refused: Vec<_> = lines(&path, "KV/Put").iter().map(|line| part(line, &["user", "key", "result"])).collect();
+    let failed = &audit_entries(&path, "Auth/Authenticate")[0];
+    assert_eq!(select_fields(failed, &["request", "result"]), json!([{ "name": "bob" }, "InvalidArgument"]));
+    let refused: Vec<_> =
+        audit_entries(&path, "KV/Put").iter().map(|line| select_fields(line, &["user", "key", "result"])).collect();
     assert_eq!(refused, [json!(["bob", "secret/1", "PermissionDenied"]), json!([null, "secret/1", "Unauthenticated"])]);
-    let watch = &lines(&path, "Watch/Watch")[0];
+    let watch = &audit_entries(&path, "Watch/Watch")[0];
     assert_eq!(watch["request"]["create_request"]["key"], "secret/", "{watch}");
     assert_eq!(watch["result"], "InvalidArgument", "{watch}");
     assert_eq!(text.lines().filter(|line| line.contains(r#""result":"OK""#)).count(), 1, "{text}");
@@ -153,9 +160,9 @@ async fn audit_filter_drops_non_matching_calls() {
         member.get(key).await;
     }
     member.kv().delete_range(delete("a", "d")).await.unwrap();
-    member.kv().txn(then(vec![put_op("a", "x"), put_op("b/2", "x")])).await.unwrap();
+    member.kv().txn(unconditional_txn(vec![put_op("a", "x"), put_op("b/2", "x")])).await.unwrap();
     member.shutdown().await;
-    let keys: Vec<_> = lines(&path, "").iter().map(|line| part(line, &["key", "range_end"])).collect();
+    let keys: Vec<_> = audit_entries(&path, "").iter().map(|line| select_fields(line, &["key", "range_end"])).collect();
     assert_eq!(keys, [json!(["b/1", null]), json!(["a", "d"]), json!(["a", null])]);
 }
 

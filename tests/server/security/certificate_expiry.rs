@@ -9,7 +9,7 @@ use test_support::wait::until;
 use time::{Duration, OffsetDateTime};
 
 use crate::helpers::KELSON;
-use crate::operations::status_page::page;
+use crate::operations::status_page::http_get;
 
 fn stdout(command: &mut Command) -> String {
     String::from_utf8(command.output().unwrap().stdout).unwrap()
@@ -17,7 +17,7 @@ fn stdout(command: &mut Command) -> String {
 
 /// Returns the common names in the expiry metric.
 async fn exported(member: &Member) -> Vec<String> {
-    let (_, metrics) = page(&member.client_url, "/metrics").await;
+    let (_, metrics) = http_get(&member.client_url, "/metrics").await;
     let series = metrics.lines().filter(|line| line.starts_with("kelson_certificate_expiry_timestamp_seconds{"));
     series.map(|line| line.split('"').nth(1).unwrap().to_owned()).collect()
 }

@@ -10,7 +10,7 @@ use test_support::authority::Authority;
 use test_support::port::free_url;
 use test_support::route::Route;
 
-use crate::api::gateway::{Head, Http};
+use crate::api::gateway::{Http, ResponseHead};
 use crate::helpers::KELSON;
 use crate::helpers::grpc::put;
 use crate::helpers::test_server::TestServer;
@@ -19,7 +19,7 @@ use crate::operations::process_lifecycle::{first_line, start};
 const KEY_A: &str = r#"{"key":"YQ=="}"#;
 const NONCE: &str = "dGhlIHNhbXBsZSBub25jZQ==";
 
-async fn send(endpoint: &str, line: &str, headers: &[(&str, &str)], body: &str) -> Head {
+async fn send(endpoint: &str, line: &str, headers: &[(&str, &str)], body: &str) -> ResponseHead {
     let mut http = Http::to(endpoint).await;
     http.send(line, headers, body).await;
     http.head().await

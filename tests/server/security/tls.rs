@@ -19,7 +19,7 @@ use rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion};
 use tempfile::TempDir;
 use test_support::authority::{Authority, Leaf};
 use test_support::port::free_port;
-use test_support::wait::PATIENCE;
+use test_support::wait::WAIT_TIMEOUT;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -27,16 +27,16 @@ use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 
 /// A CA and a member's TLS files.
-struct Files {
+struct TlsFiles {
     directory: TempDir,
     authority: Authority,
 }
 
-impl Files {
+impl TlsFiles {
     fn new() -> Self {
         let files = Self { directory: tempfile::tempdir().unwrap(), authority: Authority::new("ours") };
         files.write("ca.crt", files.authority.pem());
-        files.show(&files.authority.issue("member", &["127.0.0.1", "localhost"]));
+        files.install_certificate(&files.authority.issue("member", &["127.0.0.1", "localhost"]));
         files
     }
 
@@ -49,12 +49,12 @@ impl Files {
     }
 
     /// Replaces the member's certificate and key.
-    fn show(&self, leaf: &Leaf) {
+    fn install_certificate(&self, leaf: &Leaf) {
         leaf.write(self.directory.path(), "server");
     }
 
     /// Returns a TLS configuration that does not require client certificates.
-    fn open(&self) -> TlsConfig {
+    fn without_client_auth(&self) -> TlsConfig {
         TlsConfig {
             cert_file: Some(self.path("server.crt")),
             key_file: Some(self.path("server.key")),
@@ -63,8 +63,8 @@ impl Files {
     }
 
     /// Returns a TLS configuration that requires client certificates.
-    fn closed(&self) -> TlsConfig {
-        TlsConfig { trusted_ca_file: Some(self.path("ca.crt")), client_cert_auth: true, ..self.open() }
+    fn with_client_auth(&self) -> TlsConfig {
+        TlsConfig { trusted_ca_file: Some(self.path("ca.crt")), client_cert_auth: true, ..self.without_client_auth() }
     }
 
     fn client(&self, leaf: Option<&Leaf>) -> Client {
@@ -105,7 +105,7 @@ impl Client {
                 roots.add(CertificateDer::from_pem_slice(authority.pem().as_bytes()).unwrap()).unwrap();
                 builder.with_root_certificates(roots)
             }
-            None => builder.dangerous().with_custom_certificate_verifier(Arc::new(Credulous(provider))),
+            None => builder.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(provider))),
         };
         let mut config = match leaf {
             Some(leaf) => {
@@ -133,7 +133,7 @@ impl Client {
         });
         // The connector handles TLS, so the channel itself uses plain HTTP.
         let endpoint = Endpoint::from_shared(url.replace("https://", "http://")).unwrap();
-        tokio::time::timeout(PATIENCE, endpoint.connect_with_connector(connector)).await.expect("an end in time")
+        tokio::time::timeout(WAIT_TIMEOUT, endpoint.connect_with_connector(connector)).await.expect("an end in time")
     }
 
     /// Writes a key over a new connection. With TLS 1.3, a client learns that its certificate was
@@ -141,25 +141,26 @@ impl Client {
     async fn put(&self, url: &str, key: &str) -> Result<(), String> {
         let channel = self.channel(url).await.map_err(|error| format!("{error:?}"))?;
         let put = pb::PutRequest { key: key.to_owned().into(), value: "v".into(), ..pb::PutRequest::default() };
-        let answer = tokio::time::timeout(PATIENCE, KvClient::new(channel).put(put)).await.expect("an answer in time");
-        answer.map(drop).map_err(|status| format!("{status:?}"))
+        let response =
+            tokio::time::timeout(WAIT_TIMEOUT, KvClient::new(channel).put(put)).await.expect("an answer in time");
+        response.map(drop).map_err(|status| format!("{status:?}"))
     }
 
     /// Fetches `path` over HTTP/1.1.
     async fn get(&self, url: &str, path: &str) -> io::Result<String> {
         let mut config = (*self.0).clone();
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        read_page(Self(Arc::new(config)).connect(&address(url)).await?, path).await
+        http_get(Self(Arc::new(config)).connect(&address(url)).await?, path).await
     }
 
     /// Returns the certificate that the member presents.
-    async fn shown(&self, url: &str) -> CertificateDer<'static> {
+    async fn server_certificate(&self, url: &str) -> CertificateDer<'static> {
         let stream = self.connect(&address(url)).await.unwrap();
         stream.get_ref().1.peer_certificates().unwrap()[0].clone().into_owned()
     }
 }
 
-async fn read_page(mut stream: impl AsyncReadExt + AsyncWriteExt + Unpin, path: &str) -> io::Result<String> {
+async fn http_get(mut stream: impl AsyncReadExt + AsyncWriteExt + Unpin, path: &str) -> io::Result<String> {
     let request = format!("GET {path} HTTP/1.1\r\nHost: elsewhere.example.com\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     stream.flush().await?;
@@ -170,9 +171,9 @@ async fn read_page(mut stream: impl AsyncReadExt + AsyncWriteExt + Unpin, path: 
 
 /// A verifier that accepts any server certificate, like `--insecure-skip-tls-verify`.
 #[derive(Debug)]
-struct Credulous(Arc<rustls::crypto::CryptoProvider>);
+struct AcceptAnyCertificate(Arc<rustls::crypto::CryptoProvider>);
 
-impl ServerCertVerifier for Credulous {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -209,15 +210,15 @@ impl ServerCertVerifier for Credulous {
 
 #[tokio::test]
 async fn tls_port_serves_grpc_and_http_and_rejects_plaintext() {
-    let files = Files::new();
-    let server = start(files.open()).await;
+    let files = TlsFiles::new();
+    let server = start(files.without_client_auth()).await;
     let url = server.client_endpoint();
     assert!(url.starts_with("https://127.0.0.1:"), "{url}");
     let client = files.client(None);
     client.put(&url, "a").await.unwrap();
     let page = client.get(&url, "/health").await.unwrap();
     assert!(page.starts_with("HTTP/1.1 200 OK") && page.ends_with("{\"health\":\"true\",\"reason\":\"\"}"), "{page}");
-    let in_clear = read_page(TcpStream::connect(address(&url)).await.unwrap(), "/health").await.unwrap();
+    let in_clear = http_get(TcpStream::connect(address(&url)).await.unwrap(), "/health").await.unwrap();
     assert_eq!(in_clear, "HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n");
     let endpoint = Endpoint::from_shared(url.replace("https://", "http://")).unwrap();
     let refused = match endpoint.connect().await {
@@ -230,8 +231,8 @@ async fn tls_port_serves_grpc_and_http_and_rejects_plaintext() {
 
 #[tokio::test]
 async fn large_response_arrives_intact() {
-    let files = Files::new();
-    let server = start(files.open()).await;
+    let files = TlsFiles::new();
+    let server = start(files.without_client_auth()).await;
     let channel = files.client(None).channel(&server.client_endpoint()).await.unwrap();
     let mut kv = KvClient::new(channel).max_decoding_message_size(usize::MAX);
     for n in 0..8u8 {
@@ -239,23 +240,23 @@ async fn large_response_arrives_intact() {
         kv.put(pb::PutRequest { key: vec![b'k', n].into(), value, ..pb::PutRequest::default() }).await.unwrap();
     }
     let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..pb::RangeRequest::default() };
-    let answer = kv.range(all).await.unwrap().into_inner();
-    assert_eq!(answer.kvs.len(), 8);
-    assert!(answer.kvs.iter().enumerate().all(|(n, kv)| kv.value() == vec![n as u8; 1 << 20]));
+    let response = kv.range(all).await.unwrap().into_inner();
+    assert_eq!(response.kvs.len(), 8);
+    assert!(response.kvs.iter().enumerate().all(|(n, kv)| kv.value() == vec![n as u8; 1 << 20]));
     server.shutdown().await;
 }
 
 #[tokio::test]
 async fn client_cert_auth_requires_valid_cert_from_trusted_ca() {
-    let files = Files::new();
-    let server = start(files.closed()).await;
+    let files = TlsFiles::new();
+    let server = start(files.with_client_auth()).await;
     let url = server.client_endpoint();
     let known = files.authority.issue("root", &[]);
     files.client(Some(&known)).put(&url, "a").await.unwrap();
     assert!(files.client(Some(&known)).get(&url, "/health").await.unwrap().contains("200 OK"));
-    let stranger = Authority::new("theirs").issue("root", &[]);
+    let impostor = Authority::new("theirs").issue("root", &[]);
     let expired = files.authority.issue_expired("root", &[]);
-    for (refused, leaf) in [("none", None), ("a stranger's", Some(&stranger)), ("an expired one", Some(&expired))] {
+    for (refused, leaf) in [("none", None), ("a stranger's", Some(&impostor)), ("an expired one", Some(&expired))] {
         assert!(files.client(leaf).put(&url, "b").await.is_err(), "{refused}");
     }
     server.shutdown().await;
@@ -263,9 +264,9 @@ async fn client_cert_auth_requires_valid_cert_from_trusted_ca() {
 
 #[tokio::test]
 async fn certificate_common_name_selects_the_user() {
-    let files = Files::new();
-    let server = start(files.closed()).await;
-    let [root, alice, nobody] =
+    let files = TlsFiles::new();
+    let server = start(files.with_client_auth()).await;
+    let [root, alice, anonymous] =
         ["root", "alice", ""].map(|name| files.client(Some(&files.authority.issue(name, &["client"]))));
     let url = &server.client_endpoint();
     let mut admin = AuthClient::new(root.channel(url).await.unwrap());
@@ -279,19 +280,22 @@ async fn certificate_common_name_selects_the_user() {
     admin.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
     root.put(url, "a").await.unwrap();
     assert!(alice.put(url, "a").await.unwrap_err().contains("permission denied"));
-    assert!(nobody.put(url, "a").await.unwrap_err().contains("permission denied"), "no name is no key to everything");
-    let mut nobody = AuthClient::new(nobody.channel(url).await.unwrap());
-    let refused = nobody.user_list(pb::AuthUserListRequest {}).await.unwrap_err();
+    assert!(
+        anonymous.put(url, "a").await.unwrap_err().contains("permission denied"),
+        "no name is no key to everything"
+    );
+    let mut anonymous = AuthClient::new(anonymous.channel(url).await.unwrap());
+    let refused = anonymous.user_list(pb::AuthUserListRequest {}).await.unwrap_err();
     assert_eq!(refused.message(), "etcdserver: user name is empty");
     server.shutdown().await;
 }
 
 #[tokio::test]
 async fn allowed_cns_and_hostnames_restrict_clients() {
-    let files = Files::new();
+    let files = TlsFiles::new();
     let (named, other) = (files.authority.issue("root", &["app.example.com"]), files.authority.issue("guest", &[]));
-    let by_name = TlsConfig { allowed_cns: vec!["root".into()], ..files.closed() };
-    let by_host = TlsConfig { allowed_hostnames: vec!["app.example.com".into()], ..files.closed() };
+    let by_name = TlsConfig { allowed_cns: vec!["root".into()], ..files.with_client_auth() };
+    let by_host = TlsConfig { allowed_hostnames: vec!["app.example.com".into()], ..files.with_client_auth() };
     for tls in [by_name, by_host] {
         let server = start(tls).await;
         files.client(Some(&named)).put(&server.client_endpoint(), "a").await.unwrap();
@@ -304,12 +308,12 @@ async fn allowed_cns_and_hostnames_restrict_clients() {
 /// separate listener.
 #[tokio::test]
 async fn crl_applies_to_new_connections_on_every_listener() {
-    let files = Files::new();
+    let files = TlsFiles::new();
     let client = files.authority.issue("root", &[]);
     files.write("crl", files.authority.revoke(&[]).1);
     let port = free_port();
     let http = format!("https://127.0.0.1:{port}");
-    let tls = TlsConfig { crl_file: Some(files.path("crl")), ..files.closed() };
+    let tls = TlsConfig { crl_file: Some(files.path("crl")), ..files.with_client_auth() };
     let server = Server::start(Config { listen_client_http_urls: urls(&http), ..config(tls) }).await.unwrap();
     let grpc = server.client_endpoint();
     files.client(Some(&client)).put(&grpc, "a").await.unwrap();
@@ -323,8 +327,8 @@ async fn crl_applies_to_new_connections_on_every_listener() {
 
 #[tokio::test]
 async fn certificate_rotation_under_load_fails_no_connection() {
-    let files = Files::new();
-    let server = start(files.open()).await;
+    let files = TlsFiles::new();
+    let server = start(files.without_client_auth()).await;
     let url = server.client_endpoint();
     let done = Arc::new(AtomicBool::new(false));
     let traffic = {
@@ -339,13 +343,16 @@ async fn certificate_rotation_under_load_fails_no_connection() {
     };
     let client = files.client(None);
     for _ in 0..10 {
-        let before = client.shown(&url).await;
+        let before = client.server_certificate(&url).await;
         let next = files.authority.issue("member", &["127.0.0.1"]);
         files.write("server.crt", &next.cert);
         // Until the key is replaced too, the member keeps using the old pair.
-        assert_eq!(client.shown(&url).await, before);
+        assert_eq!(client.server_certificate(&url).await, before);
         files.write("server.key", &next.key);
-        assert_eq!(client.shown(&url).await, CertificateDer::from_pem_slice(next.cert.as_bytes()).unwrap());
+        assert_eq!(
+            client.server_certificate(&url).await,
+            CertificateDer::from_pem_slice(next.cert.as_bytes()).unwrap()
+        );
     }
     done.store(true, Ordering::Relaxed);
     traffic.await.unwrap();
@@ -354,23 +361,23 @@ async fn certificate_rotation_under_load_fails_no_connection() {
 
 #[tokio::test]
 async fn missing_key_file_fails_handshakes_until_restored() {
-    let files = Files::new();
-    let server = start(files.open()).await;
+    let files = TlsFiles::new();
+    let server = start(files.without_client_auth()).await;
     let url = server.client_endpoint();
     let client = files.client(None);
     let open = client.channel(&url).await.unwrap();
     std::fs::remove_file(files.path("server.key")).unwrap();
     assert!(client.put(&url, "a").await.is_err());
     KvClient::new(open).range(pb::RangeRequest { key: "a".into(), ..Default::default() }).await.unwrap();
-    files.show(&files.authority.issue("member", &["127.0.0.1"]));
+    files.install_certificate(&files.authority.issue("member", &["127.0.0.1"]));
     client.put(&url, "a").await.unwrap();
     server.shutdown().await;
 }
 
 #[tokio::test]
 async fn tls_min_version_is_enforced() {
-    let files = Files::new();
-    let config = Config { tls_min_version: TlsVersion::Tls13, ..config(files.open()) };
+    let files = TlsFiles::new();
+    let config = Config { tls_min_version: TlsVersion::Tls13, ..config(files.without_client_auth()) };
     let server = Server::start(config).await.unwrap();
     let url = server.client_endpoint();
     let client = |version| Client::new(Some(&files.authority), None, &[version]);
@@ -381,7 +388,7 @@ async fn tls_min_version_is_enforced() {
 
 #[tokio::test]
 async fn auto_tls_certificate_survives_restart() {
-    let files = Files::new();
+    let files = TlsFiles::new();
     let config = || Config {
         data_dir: Some(files.path("data")),
         ..config(TlsConfig { auto_tls: true, ..TlsConfig::default() })
@@ -389,35 +396,35 @@ async fn auto_tls_certificate_survives_restart() {
     let client = Client::new(None, None, rustls::ALL_VERSIONS);
     let server = Server::start(config()).await.unwrap();
     client.put(&server.client_endpoint(), "a").await.unwrap();
-    let shown = client.shown(&server.client_endpoint()).await;
+    let shown = client.server_certificate(&server.client_endpoint()).await;
     server.shutdown().await;
     let server = Server::start(config()).await.unwrap();
-    assert_eq!(client.shown(&server.client_endpoint()).await, shown);
+    assert_eq!(client.server_certificate(&server.client_endpoint()).await, shown);
     assert!(files.path("data/fixtures/client/cert.pem").exists());
     server.shutdown().await;
 }
 
 #[tokio::test]
 async fn plaintext_metrics_listener_works_with_client_cert_auth() {
-    let files = Files::new();
+    let files = TlsFiles::new();
     let port = free_port();
     let metrics = urls(&format!("http://127.0.0.1:{port}"));
-    let config = Config { listen_metrics_urls: metrics, ..config(files.closed()) };
+    let config = Config { listen_metrics_urls: metrics, ..config(files.with_client_auth()) };
     let server = Server::start(config).await.unwrap();
     let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
-    assert!(read_page(stream, "/metrics").await.unwrap().contains("etcd_server_has_leader 1"));
+    assert!(http_get(stream, "/metrics").await.unwrap().contains("etcd_server_has_leader 1"));
     server.shutdown().await;
 }
 
 #[tokio::test]
 async fn host_whitelist_does_not_apply_to_tls() {
-    let files = Files::new();
+    let files = TlsFiles::new();
     let both = urls("http://127.0.0.1:0,https://127.0.0.1:0");
     let whitelist = vec!["127.0.0.1".to_owned()];
-    let config = Config { listen_client_urls: both, host_whitelist: whitelist, ..config(files.open()) };
+    let config = Config { listen_client_urls: both, host_whitelist: whitelist, ..config(files.without_client_auth()) };
     let server = Server::start(config).await.unwrap();
     let [plain, encrypted] = server.client_endpoints() else { panic!("two listeners") };
-    let page = read_page(TcpStream::connect(address(plain)).await.unwrap(), "/health").await.unwrap();
+    let page = http_get(TcpStream::connect(address(plain)).await.unwrap(), "/health").await.unwrap();
     assert!(page.starts_with("HTTP/1.1 421 "), "{page}");
     let page = files.client(None).get(encrypted, "/health").await.unwrap();
     assert!(page.starts_with("HTTP/1.1 200 OK"), "{page}");
@@ -427,8 +434,8 @@ async fn host_whitelist_does_not_apply_to_tls() {
 /// Guards against etcd's GHSA-6vch-q96h-7gc3, where handshakes ran one at a time.
 #[tokio::test]
 async fn stalled_handshakes_do_not_block_other_clients() {
-    let files = Files::new();
-    let server = start(files.closed()).await;
+    let files = TlsFiles::new();
+    let server = start(files.with_client_auth()).await;
     let url = server.client_endpoint();
     let mut silent = Vec::new();
     for n in 0..64 {
@@ -445,11 +452,11 @@ async fn stalled_handshakes_do_not_block_other_clients() {
 
 #[tokio::test]
 async fn unusable_tls_files_fail_startup() {
-    let files = Files::new();
+    let files = TlsFiles::new();
     let refusal = async |tls| Server::start(config(tls)).await.map(drop).unwrap_err().to_string();
-    let absent = TlsConfig { cert_file: Some("/no/such/file".into()), ..files.open() };
+    let absent = TlsConfig { cert_file: Some("/no/such/file".into()), ..files.without_client_auth() };
     assert!(refusal(absent).await.starts_with("--cert-file: cannot read /no/such/file"));
     assert!(refusal(TlsConfig::default()).await.starts_with("TLS key/cert (--cert-file, --key-file) must be provided"));
     files.write("server.key", files.authority.issue("other", &[]).key);
-    assert!(refusal(files.open()).await.contains("does not belong to the certificate"));
+    assert!(refusal(files.without_client_auth()).await.contains("does not belong to the certificate"));
 }

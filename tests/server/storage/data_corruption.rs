@@ -7,18 +7,18 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use kelson::proto::etcdserverpb as pb;
-use test_support::command::{run, text};
+use test_support::command::{run, stdout_of};
 use test_support::member::Member;
 use test_support::random::Random;
 use test_support::wait::until;
 
 use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
-use crate::helpers::grpc::{put_op, then};
+use crate::helpers::grpc::{put_op, unconditional_txn};
 use crate::storage::data_files::data_files;
 use crate::storage::wal_recovery::assert_refused;
 
-const DAMAGED: &str = "cannot read a data file";
+const CORRUPTION_MESSAGE: &str = "cannot read a data file";
 const SMALL_FILES: &str = "--hot-bytes=64KiB";
 /// The key of the first record, and an offset within its value in the first data file.
 const FIRST: &str = "00000";
@@ -46,22 +46,22 @@ impl Keys {
         let first = self.written.replace(self.written.get() + count);
         let keys = (first..first + count).map(|number| format!("{number:0DIGITS$}"));
         let puts = keys.map(|key| put_op(&key, &self.value(&key))).collect();
-        member.client().kv(0).txn(then(puts)).await.unwrap();
+        member.client().kv(0).txn(unconditional_txn(puts)).await.unwrap();
     }
 
-    async fn assert_whole(&self, member: &Member) {
+    async fn assert_intact(&self, member: &Member) {
         for key in (0..self.written.get()).map(|number| format!("{number:0DIGITS$}")).step_by(7) {
-            self.assert_right(member, &key).await;
+            self.assert_correct(member, &key).await;
         }
     }
 
-    async fn assert_right(&self, member: &Member, key: &str) {
+    async fn assert_correct(&self, member: &Member, key: &str) {
         assert!(member.client().get(0, key).await.unwrap() == Some(self.value(key)), "{key} has another value");
     }
 
     /// Reads the first key until the member detects the corruption in `path` and exits. Earlier reads
     /// may be served from the block cache, so other keys are read to displace it.
-    async fn read_to_the_end(&self, member: &mut Member, path: &Path) {
+    async fn read_until_exit(&self, member: &mut Member, path: &Path) {
         let client = member.client();
         until("the member exits", async || {
             for key in (0..self.written.get()).step_by(7).map(|number| format!("{number:0DIGITS$}")) {
@@ -71,8 +71,8 @@ impl Keys {
             false
         })
         .await;
-        let (code, log) = member.ended().await;
-        let names_file = |line: &str| line.contains(DAMAGED) && line.contains(path.to_str().unwrap());
+        let (code, log) = member.wait_for_exit().await;
+        let names_file = |line: &str| line.contains(CORRUPTION_MESSAGE) && line.contains(path.to_str().unwrap());
         assert!(code != Some(0) && log.lines().any(names_file), "{code:?}: {log}");
     }
 
@@ -108,7 +108,7 @@ async fn assert_rebuilds(member: &mut Member, keys: &Keys) {
     member.restart();
     member.ready().await;
     assert!(member.log().contains("starting without unusable files"), "{}", member.log());
-    keys.assert_whole(member).await;
+    keys.assert_intact(member).await;
 }
 
 #[tokio::test]
@@ -116,7 +116,7 @@ async fn corrupt_large_value_is_never_served() {
     let (dir, keys) = (tempfile::tempdir().unwrap(), Keys::new(100_000));
     let mut member = start_filled(dir.path(), &keys).await;
     let path = corrupt_first_value(&member);
-    keys.read_to_the_end(&mut member, &path).await;
+    keys.read_until_exit(&mut member, &path).await;
     assert_rebuilds(&mut member, &keys).await;
 }
 
@@ -125,9 +125,9 @@ async fn corrupt_large_value_is_never_served() {
 async fn small_value_corrupted_between_reads_is_never_served() {
     let (dir, keys) = (tempfile::tempdir().unwrap(), Keys::new(100));
     let mut member = start_filled(dir.path(), &keys).await;
-    keys.assert_right(&member, FIRST).await;
+    keys.assert_correct(&member, FIRST).await;
     let path = corrupt_first_value(&member);
-    keys.read_to_the_end(&mut member, &path).await;
+    keys.read_until_exit(&mut member, &path).await;
     assert_rebuilds(&mut member, &keys).await;
 }
 
@@ -146,7 +146,7 @@ async fn truncated_file_is_reported_and_the_next_start_does_without_it() {
     let mut member = start_filled(dir.path(), &keys).await;
     let path = data_files(&member.data).swap_remove(0);
     fs::write(&path, "").unwrap();
-    keys.read_to_the_end(&mut member, &path).await;
+    keys.read_until_exit(&mut member, &path).await;
     assert_rebuilds(&mut member, &keys).await;
 }
 
@@ -165,10 +165,10 @@ async fn corrupt_value_never_decides_a_txn() {
         ..Default::default()
     };
     let (compare, failure) = (vec![is_as_written], vec![put_op("branch", "damaged")]);
-    let txn = pb::TxnRequest { compare, failure, ..then(vec![put_op("branch", "whole")]) };
+    let txn = pb::TxnRequest { compare, failure, ..unconditional_txn(vec![put_op("branch", "whole")]) };
     let answer = member.client().kv(0).txn(txn).await;
     assert!(answer.is_err(), "{answer:?}");
-    assert!(member.ended().await.1.contains(DAMAGED));
+    assert!(member.wait_for_exit().await.1.contains(CORRUPTION_MESSAGE));
     member.restart();
     member.ready().await;
     assert_eq!(member.client().get(0, "branch").await.unwrap().as_deref(), Some("whole"), "it was in the log");
@@ -189,7 +189,7 @@ async fn single_member_names_the_corrupt_file_and_recover_lists_the_lost_key() {
     member.restart();
     member.ready().await;
     let path = corrupt_first_value(&member);
-    keys.read_to_the_end(&mut member, &path).await;
+    keys.read_until_exit(&mut member, &path).await;
 
     let log = assert_refused(&mut member).await;
     let (data, path) = (member.data.to_str().unwrap(), path.to_str().unwrap());
@@ -197,7 +197,7 @@ async fn single_member_names_the_corrupt_file_and_recover_lists_the_lost_key() {
     assert!(String::from_utf8_lossy(&run(KELSON, &["verify", data]).stdout).contains(path));
 
     let mut recovered = Member::new(KELSON, dir.path(), "recovered");
-    let report = text(KELSON, &["recover", data, "--data-dir", recovered.data.to_str().unwrap()]);
+    let report = stdout_of(KELSON, &["recover", data, "--data-dir", recovered.data.to_str().unwrap()]);
     let lost: Vec<_> = report.lines().filter_map(|line| line.strip_prefix("LOST: the key ")).collect();
     assert!(report.contains(path) && lost == [format!("{FIRST:?}")], "{report}");
     recovered.start("", "new");
@@ -225,7 +225,7 @@ async fn recover_names_a_transaction_that_compared_a_lost_value() {
         target_union: Some(pb::compare::TargetUnion::Value(keys.value(FIRST).into())),
         ..Default::default()
     };
-    let txn = pb::TxnRequest { compare: vec![is_as_written], ..then(vec![put_op("branch", "taken")]) };
+    let txn = pb::TxnRequest { compare: vec![is_as_written], ..unconditional_txn(vec![put_op("branch", "taken")]) };
     let response = member.client().kv(0).txn(txn).await.unwrap().into_inner();
     assert!(response.succeeded);
     member.kill();
@@ -233,7 +233,7 @@ async fn recover_names_a_transaction_that_compared_a_lost_value() {
 
     let mut recovered = Member::new(KELSON, dir.path(), "recovered");
     let report =
-        text(KELSON, &["recover", member.data.to_str().unwrap(), "--data-dir", recovered.data.to_str().unwrap()]);
+        stdout_of(KELSON, &["recover", member.data.to_str().unwrap(), "--data-dir", recovered.data.to_str().unwrap()]);
     recovered.start("", "new");
     recovered.ready().await;
     let (found, revision) = recovered.client().all(0).await.unwrap();

@@ -11,7 +11,7 @@ use test_support::wait::until;
 
 use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
-use crate::helpers::grpc::{put_op, then};
+use crate::helpers::grpc::{put_op, unconditional_txn};
 
 /// The directory of the data files and the manifest, in a data directory.
 pub const DATA_FILES: &str = "member/state/data";
@@ -40,7 +40,8 @@ async fn write_keys(member: &Member, value: &str) -> i64 {
     let mut revision = 0;
     for first in (0..KEYS).step_by(100) {
         let puts = (first..first + 100).map(|key| put_op(&format!("{key:04}"), &value.repeat(100))).collect();
-        revision = member.client().kv(0).txn(then(puts)).await.unwrap().into_inner().header.unwrap().revision;
+        revision =
+            member.client().kv(0).txn(unconditional_txn(puts)).await.unwrap().into_inner().header.unwrap().revision;
     }
     revision
 }

@@ -36,9 +36,9 @@ fn sum(kvs: &[kelson::proto::Record]) -> u64 {
 }
 
 /// A deterministic linear congruential generator.
-struct Numbers(u64);
+struct RandomNumbers(u64);
 
-impl Numbers {
+impl RandomNumbers {
     fn below(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % end
@@ -46,9 +46,9 @@ impl Numbers {
 }
 
 /// Drop guard that sets the flag when the writer returns or panics, so that the other threads stop.
-struct Ends<'a>(&'a AtomicBool);
+struct DoneGuard<'a>(&'a AtomicBool);
 
-impl Drop for Ends<'_> {
+impl Drop for DoneGuard<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Release);
     }
@@ -56,8 +56,8 @@ impl Drop for Ends<'_> {
 
 /// Runs bank transfers as transactions, interleaved with puts, large range deletes and compactions.
 fn write(store: &Store, ended: &AtomicBool) {
-    let _ends = Ends(ended);
-    let mut numbers = Numbers(7);
+    let _ends = DoneGuard(ended);
+    let mut numbers = RandomNumbers(7);
     let mut balances = vec![1000; ACCOUNTS as usize];
     for at in 0..TRANSFERS {
         let (from, to) = (numbers.below(ACCOUNTS), numbers.below(ACCOUNTS));
@@ -105,7 +105,7 @@ fn read(store: &Store, ended: &AtomicBool) -> u64 {
 }
 
 /// Checks that pages read at one revision are consistent even if each comes from a different view.
-fn page(store: &Store, ended: &AtomicBool) -> u64 {
+fn check_pagination(store: &Store, ended: &AtomicBool) -> u64 {
     let mut walks = 0;
     while !ended.load(Ordering::Acquire) {
         let at = store.revision();
@@ -134,7 +134,7 @@ fn page(store: &Store, ended: &AtomicBool) -> u64 {
 
 /// Checks that history yields every uncompacted revision exactly once and in order. Drops versions
 /// only up to the revision already read.
-fn follow(store: &Store, ended: &AtomicBool) {
+fn check_history(store: &Store, ended: &AtomicBool) {
     let mut after = 1;
     loop {
         let at_end = ended.load(Ordering::Acquire);
@@ -168,8 +168,8 @@ fn reads_are_consistent_during_writes_and_compaction() {
     let ended = AtomicBool::new(false);
     std::thread::scope(|threads| {
         threads.spawn(|| write(&store, &ended));
-        threads.spawn(|| follow(&store, &ended));
-        let readers = [threads.spawn(|| read(&store, &ended)), threads.spawn(|| page(&store, &ended))];
+        threads.spawn(|| check_history(&store, &ended));
+        let readers = [threads.spawn(|| read(&store, &ended)), threads.spawn(|| check_pagination(&store, &ended))];
         for reader in readers {
             assert!(reader.join().unwrap() > 0);
         }

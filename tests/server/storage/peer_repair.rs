@@ -13,7 +13,7 @@ use test_support::wait::until;
 
 use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
-use crate::helpers::grpc::{put_op, then};
+use crate::helpers::grpc::{put_op, unconditional_txn};
 
 const SNAPSHOT: &str = "replaced the corrupt state with a snapshot from a peer";
 const FILES: usize = 3;
@@ -42,7 +42,7 @@ async fn start_filled(dir: &Path, is_encrypted: bool) -> [Member; 3] {
     for file in 0..FILES {
         let keys = file * KEYS_PER_FILE..(file + 1) * KEYS_PER_FILE;
         let puts = keys.map(|key| put_op(&key.to_string(), &value(key))).collect();
-        members[0].client().kv(0).txn(then(puts)).await.unwrap();
+        members[0].client().kv(0).txn(unconditional_txn(puts)).await.unwrap();
         flush(&members).await;
     }
     for member in &members {
@@ -63,7 +63,7 @@ async fn flush(members: &[Member]) {
 async fn supersede(members: &[Member], key: usize) {
     let client = members[0].client();
     until("there is a leader", async || client.get(0, "none").await.is_ok()).await;
-    let response = client.kv(0).txn(then(vec![put_op(&key.to_string(), &value(key))])).await.unwrap();
+    let response = client.kv(0).txn(unconditional_txn(vec![put_op(&key.to_string(), &value(key))])).await.unwrap();
     let revision = response.into_inner().header.unwrap().revision;
     client.kv(0).compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
 }

@@ -14,8 +14,8 @@ use kelson::proto::etcdserverpb as pb;
 use kelson::proto::leasepb::Lease;
 use kelson::proto::{Put, Record};
 use test_support::authority::Authority;
-use test_support::command::{run, text};
-use test_support::etcd::peers;
+use test_support::command::{run, stdout_of};
+use test_support::etcd::etcd_dir;
 use test_support::member::Member;
 use test_support::port::free_url;
 use test_support::scratch::Scratch;
@@ -23,8 +23,8 @@ use tonic::Code;
 
 use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
-use crate::helpers::dataset::{BUMP, LEASE, LEASE_TTL, expect_everything, restored_etcd};
-use crate::helpers::processes::refusal;
+use crate::helpers::dataset::{LEASE, LEASE_TTL, REVISION_BUMP, assert_has_dataset, restored_etcd};
+use crate::helpers::processes::stderr_of_failure;
 
 #[tokio::test]
 async fn restored_snapshot_has_all_data_and_survives_restarts() {
@@ -33,9 +33,9 @@ async fn restored_snapshot_has_all_data_and_survives_restarts() {
     let mut member = Member::on_data_dir(KELSON, &old).started().await;
     let client = member.connect().await;
     client.fill().await;
-    let (before, term) = (client.see().await, client.term().await);
-    expect_everything(&before);
-    let saved = text(KELSON, &["snapshot", "save", &file, "--endpoints", &member.client_url]);
+    let (before, term) = (client.read_state().await, client.term().await);
+    assert_has_dataset(&before);
+    let saved = stdout_of(KELSON, &["snapshot", "save", &file, "--endpoints", &member.client_url]);
     assert_eq!(saved, format!("Snapshot saved at {file}\nServer version 3.7.0\n"));
     assert!(!Path::new(&format!("{file}.part")).exists());
     member.stop().await;
@@ -46,145 +46,150 @@ async fn restored_snapshot_has_all_data_and_survives_restarts() {
     let flags = ["--name", "renamed", "--initial-cluster", &cluster, "--initial-advertise-peer-urls", &peer];
     let wal = scratch.path("wal");
     fs::create_dir(&new).unwrap();
-    let restored = text(KELSON, &[&["snapshot", "restore", &file, "--data-dir", &new], &flags[..]].concat());
+    let restored = stdout_of(KELSON, &[&["snapshot", "restore", &file, "--data-dir", &new], &flags[..]].concat());
     assert!(restored.contains(&format!("revision {}", before.revision)), "{restored}");
     let mut member = Member::on_data_dir(KELSON, &new).started().await;
     let client = member.connect().await;
-    assert_eq!(client.see().await, before);
+    assert_eq!(client.read_state().await, before);
     assert!(client.term().await > term);
-    client.goes_on_behind(before.revision).await;
-    let after = client.see().await;
+    client.assert_continues_after(before.revision).await;
+    let after = client.read_state().await;
     // Restart once after a graceful shutdown and once after a kill.
     member.stop().await;
     let member = Member::on_data_dir(KELSON, &new).started().await;
-    assert_eq!(member.connect().await.see().await, after);
+    assert_eq!(member.connect().await.read_state().await, after);
     drop(member);
     let member = Member::on_data_dir(KELSON, &new).started().await;
-    assert_eq!(member.connect().await.see().await, after);
+    assert_eq!(member.connect().await.read_state().await, after);
 
     let elsewhere = scratch.path("elsewhere");
-    text(KELSON, &["snapshot", "restore", &file, "--data-dir", &elsewhere, "--wal-dir", &wal]);
+    stdout_of(KELSON, &["snapshot", "restore", &file, "--data-dir", &elsewhere, "--wal-dir", &wal]);
     assert!(fs::read_dir(&wal).unwrap().count() > 0 && !Path::new(&elsewhere).join("member/log").exists());
 }
 
 #[tokio::test]
 async fn etcd_snapshot_restores_into_kelson() {
-    let Some(peers) = peers() else { return };
+    let Some(etcd_tools) = etcd_dir() else { return };
     let scratch = Scratch::new();
     let (file, old, new) = (scratch.path("s.db"), scratch.path("old"), scratch.path("new"));
-    let mut etcd = Member::on_data_dir(peers.join("etcd"), &old).started().await;
+    let mut etcd = Member::on_data_dir(etcd_tools.join("etcd"), &old).started().await;
     let client = etcd.connect().await;
     client.fill().await;
-    let before = client.see().await;
-    expect_everything(&before);
-    text(peers.join("etcdctl"), &["--endpoints", &etcd.client_url, "snapshot", "save", &file]);
+    let before = client.read_state().await;
+    assert_has_dataset(&before);
+    stdout_of(etcd_tools.join("etcdctl"), &["--endpoints", &etcd.client_url, "snapshot", "save", &file]);
     etcd.stop().await;
 
     let earlier = (before.revision - 3).to_string();
     for format in ["simple", "table", "json", "fields"] {
         let status = ["snapshot", "status", &file, "-w", format];
-        assert_eq!(text(KELSON, &status), text(peers.join("etcdutl"), &status));
+        assert_eq!(stdout_of(KELSON, &status), stdout_of(etcd_tools.join("etcdutl"), &status));
         // Use a copy, because `etcdutl hashkv` opens the file as a backend and modifies it.
         for revision in ["0", &earlier] {
             let (copy, hash) = (scratch.path("copy.db"), ["--rev", revision, "-w", format]);
             fs::copy(&file, &copy).unwrap();
-            let ours = text(KELSON, &[&["snapshot", "hashkv", &copy][..], &hash].concat());
-            assert_eq!(ours, text(peers.join("etcdutl"), &[&["hashkv", &copy][..], &hash].concat()));
+            let ours = stdout_of(KELSON, &[&["snapshot", "hashkv", &copy][..], &hash].concat());
+            assert_eq!(ours, stdout_of(etcd_tools.join("etcdutl"), &[&["hashkv", &copy][..], &hash].concat()));
         }
     }
-    assert!(refusal(&["snapshot", "hashkv", &file, "--rev=1"]).contains("required revision has been compacted"));
-    assert!(refusal(&["snapshot", "hashkv", &file, "--rev=9999"]).contains("required revision is a future revision"));
-    text(KELSON, &["snapshot", "restore", &file, "--data-dir", &new]);
+    assert!(
+        stderr_of_failure(&["snapshot", "hashkv", &file, "--rev=1"]).contains("required revision has been compacted")
+    );
+    assert!(
+        stderr_of_failure(&["snapshot", "hashkv", &file, "--rev=9999"])
+            .contains("required revision is a future revision")
+    );
+    stdout_of(KELSON, &["snapshot", "restore", &file, "--data-dir", &new]);
     let member = Member::on_data_dir(KELSON, &new).started().await;
     let client = member.connect().await;
-    assert_eq!(client.see().await, before);
-    client.goes_on_behind(before.revision).await;
+    assert_eq!(client.read_state().await, before);
+    client.assert_continues_after(before.revision).await;
     drop(member);
 
     // A stopped member's database file has no SHA-256 trailer.
     let (db, bare) = (format!("{old}/member/snap/db"), scratch.path("bare"));
-    let refused = refusal(&["snapshot", "restore", &db, "--data-dir", &bare]);
+    let refused = stderr_of_failure(&["snapshot", "restore", &db, "--data-dir", &bare]);
     assert!(refused.contains(&db) && refused.contains("--skip-hash-check"), "{refused}");
-    text(KELSON, &["snapshot", "restore", &db, "--data-dir", &bare, "--skip-hash-check"]);
+    stdout_of(KELSON, &["snapshot", "restore", &db, "--data-dir", &bare, "--skip-hash-check"]);
     let member = Member::on_data_dir(KELSON, &bare).started().await;
-    assert_eq!(member.connect().await.see().await, before);
+    assert_eq!(member.connect().await.read_state().await, before);
 }
 
 #[tokio::test]
 async fn kelson_snapshot_restores_into_etcd() {
-    let Some(peers) = peers() else { return };
+    let Some(etcd_tools) = etcd_dir() else { return };
     let scratch = Scratch::new();
     let (file, old, new) = (scratch.path("s.db"), scratch.path("old"), scratch.path("new"));
     let member = Member::on_data_dir(KELSON, &old).started().await;
     let client = member.connect().await;
     client.fill().await;
-    let before = client.see().await;
-    text(peers.join("etcdctl"), &["--endpoints", &member.client_url, "snapshot", "save", &file]);
+    let before = client.read_state().await;
+    stdout_of(etcd_tools.join("etcdctl"), &["--endpoints", &member.client_url, "snapshot", "save", &file]);
     drop(member);
     for format in ["simple", "table", "json", "fields"] {
         let status = ["snapshot", "status", &file, "-w", format];
-        assert_eq!(text(KELSON, &status), text(peers.join("etcdutl"), &status));
+        assert_eq!(stdout_of(KELSON, &status), stdout_of(etcd_tools.join("etcdutl"), &status));
     }
-    let etcd = restored_etcd(&peers, &file, &new, &[]).await;
+    let etcd = restored_etcd(&etcd_tools, &file, &new, &[]).await;
     let client = etcd.connect().await;
-    assert_eq!(client.see().await, before);
-    client.goes_on_behind(before.revision).await;
+    assert_eq!(client.read_state().await, before);
+    client.assert_continues_after(before.revision).await;
 
     // Restore into kelson again. The kelson bucket that etcd has preserved is now stale.
-    let after = client.see().await;
+    let after = client.read_state().await;
     let (again, third) = (scratch.path("again.db"), scratch.path("third"));
-    text(KELSON, &["snapshot", "save", &again, "--endpoints", &etcd.client_url]);
-    text(KELSON, &["snapshot", "restore", &again, "--data-dir", &third]);
+    stdout_of(KELSON, &["snapshot", "save", &again, "--endpoints", &etcd.client_url]);
+    stdout_of(KELSON, &["snapshot", "restore", &again, "--data-dir", &third]);
     let member = Member::on_data_dir(KELSON, &third).started().await;
-    assert_eq!(member.connect().await.see().await, after);
+    assert_eq!(member.connect().await.read_state().await, after);
 }
 
 #[tokio::test]
 async fn bump_revision_matches_etcdutl() {
-    let Some(peers) = peers() else { return };
+    let Some(etcd_tools) = etcd_dir() else { return };
     let scratch = Scratch::new();
     let (file, old) = (scratch.path("s.db"), scratch.path("old"));
     let member = Member::on_data_dir(KELSON, &old).started().await;
     member.connect().await.fill().await;
-    text(KELSON, &["snapshot", "save", &file, "--endpoints", &member.client_url]);
+    stdout_of(KELSON, &["snapshot", "save", &file, "--endpoints", &member.client_url]);
     drop(member);
-    let bump = ["--bump-revision", &BUMP.to_string(), "--mark-compacted"];
-    let etcd = restored_etcd(&peers, &file, &scratch.path("etcd"), &bump).await;
-    let theirs = etcd.connect().await.see().await;
+    let bump = ["--bump-revision", &REVISION_BUMP.to_string(), "--mark-compacted"];
+    let etcd = restored_etcd(&etcd_tools, &file, &scratch.path("etcd"), &bump).await;
+    let theirs = etcd.connect().await.read_state().await;
     let (bumped, ours, again) = (scratch.path("bumped.db"), scratch.path("ours"), scratch.path("again"));
-    text(KELSON, &["snapshot", "save", &bumped, "--endpoints", &etcd.client_url]);
+    stdout_of(KELSON, &["snapshot", "save", &bumped, "--endpoints", &etcd.client_url]);
     drop(etcd);
-    text(KELSON, &[&["snapshot", "restore", &file, "--data-dir", &ours], &bump[..]].concat());
+    stdout_of(KELSON, &[&["snapshot", "restore", &file, "--data-dir", &ours], &bump[..]].concat());
     let member = Member::on_data_dir(KELSON, &ours).started().await;
-    assert_eq!(member.connect().await.see().await, theirs);
+    assert_eq!(member.connect().await.read_state().await, theirs);
     drop(member);
     // etcdutl bumps the revision with a keyless record, which kelson must also read.
-    text(KELSON, &["snapshot", "restore", &bumped, "--data-dir", &again]);
+    stdout_of(KELSON, &["snapshot", "restore", &bumped, "--data-dir", &again]);
     let member = Member::on_data_dir(KELSON, &again).started().await;
-    assert_eq!(member.connect().await.see().await, theirs);
+    assert_eq!(member.connect().await.read_state().await, theirs);
 }
 
 #[tokio::test]
 async fn users_and_roles_round_trip_through_snapshots() {
-    let Some(peers) = peers() else { return };
+    let Some(etcd_tools) = etcd_dir() else { return };
     let scratch = Scratch::new();
     let (file, old, ours, back) =
         (scratch.path("s.db"), scratch.path("old"), scratch.path("ours"), scratch.path("back"));
     let etcdctl = |member: &Member, args: &[&str]| {
         // On a busy machine, bcrypt outlasts the default timeouts.
         let flags = ["--endpoints", &member.client_url, "--dial-timeout=60s", "--command-timeout=60s"];
-        let output = run(peers.join("etcdctl"), &[&flags, args].concat());
+        let output = run(etcd_tools.join("etcdctl"), &[&flags, args].concat());
         (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned())
     };
     let (root, u) = (["--user", "root:secret"], ["--user", "u:u's"]);
     let see = |member: &Member| {
-        assert!(!etcdctl(member, &["get", "a"]).0, "nobody reads without a password");
+        assert!(!etcdctl(member, &["get", "a"]).0, "a read needs a password");
         assert!(!etcdctl(member, &[&u[..], &["put", "b", "1"]].concat()).0);
         assert!(etcdctl(member, &[&u[..], &["put", "a", "1"]].concat()).0);
         let [users, role] = [&["user", "get", "u"][..], &["role", "get", "r"]];
         (etcdctl(member, &[&root[..], users].concat()), etcdctl(member, &[&root[..], role].concat()))
     };
-    let etcd = Member::on_data_dir(peers.join("etcd"), &old).started().await;
+    let etcd = Member::on_data_dir(etcd_tools.join("etcd"), &old).started().await;
     for args in [
         &["user", "add", "root:secret"][..],
         &["user", "add", "u:u's"],
@@ -198,19 +203,19 @@ async fn users_and_roles_round_trip_through_snapshots() {
     let theirs = see(&etcd);
     assert!(etcdctl(&etcd, &[&root[..], &["snapshot", "save", &file]].concat()).0);
     drop(etcd);
-    let restored = text(KELSON, &["snapshot", "restore", &file, "--data-dir", &ours]);
+    let restored = stdout_of(KELSON, &["snapshot", "restore", &file, "--data-dir", &ours]);
     assert!(restored.contains("2 users, 2 roles"), "{restored}");
     let member = Member::on_data_dir(KELSON, &ours).started().await;
     assert_eq!(see(&member), theirs);
     fs::remove_file(&file).unwrap();
     assert!(etcdctl(&member, &[&root[..], &["snapshot", "save", &file]].concat()).0);
     drop(member);
-    let etcd = restored_etcd(&peers, &file, &back, &[]).await;
+    let etcd = restored_etcd(&etcd_tools, &file, &back, &[]).await;
     assert_eq!(see(&etcd), theirs);
 }
 
 /// ID of a lease whose TTL exceeds what any server would grant.
-const ENDLESS: i64 = LEASE + 1;
+const OVERLONG_LEASE: i64 = LEASE + 1;
 
 /// Writes a snapshot with records at revisions 2 to 4. The last has no key, like etcdutl's revision
 /// bump.
@@ -230,7 +235,7 @@ fn write(path: &str, change: impl FnOnce(&mut SnapshotWriter)) {
     }
     writer.put_record(RevisionKey { main: 4, sub: 0, tombstone: false }, &[]).unwrap();
     writer.write_meta(&Meta { consistent_index: 9000, term: 30, ..Meta::default() }).unwrap();
-    let endless = Lease { id: ENDLESS, ttl: i64::MAX, remaining_ttl: i64::MAX };
+    let endless = Lease { id: OVERLONG_LEASE, ttl: i64::MAX, remaining_ttl: i64::MAX };
     writer.write_leases([Lease { id: LEASE, ttl: LEASE_TTL, remaining_ttl: 0 }, endless]).unwrap();
     change(&mut writer);
     writer.finish().unwrap();
@@ -241,20 +246,20 @@ async fn revision_term_and_index_continue_from_snapshot() {
     let scratch = Scratch::new();
     let (file, plain, bumped) = (scratch.path("s.db"), scratch.path("plain"), scratch.path("bumped"));
     write(&file, |_| ());
-    text(KELSON, &["snapshot", "restore", &file, "--data-dir", &plain]);
+    stdout_of(KELSON, &["snapshot", "restore", &file, "--data-dir", &plain]);
     let member = Member::on_data_dir(KELSON, &plain).started().await;
     let client = member.connect().await;
     assert_eq!(client.all_at(0).await.unwrap().count, 2);
     assert_eq!(client.put("c", b"v", 0).await, 5);
     let status = client.maintenance().status(pb::StatusRequest {}).await.unwrap().into_inner();
     assert!(status.raft_term > 30 && status.raft_applied_index > 9000, "{status:?}");
-    let endless = pb::LeaseTimeToLiveRequest { id: ENDLESS, keys: false };
+    let endless = pb::LeaseTimeToLiveRequest { id: OVERLONG_LEASE, keys: false };
     let endless = client.lease().lease_time_to_live(endless).await.unwrap().into_inner();
     assert_eq!(endless.granted_ttl, 9_000_000_000, "the longest there is");
     drop(member);
 
     let bump = ["--bump-revision", "100", "--mark-compacted"];
-    text(KELSON, &[&["snapshot", "restore", &file, "--data-dir", &bumped], &bump[..]].concat());
+    stdout_of(KELSON, &[&["snapshot", "restore", &file, "--data-dir", &bumped], &bump[..]].concat());
     let member = Member::on_data_dir(KELSON, &bumped).started().await;
     let client = member.connect().await;
     let all = client.all_at(0).await.unwrap();
@@ -285,7 +290,7 @@ fn invalid_restore_fails_before_creating_files() {
         (spoilt("empty.db", b""), "not a bbolt version 2 file"),
         (scratch.path("absent.db"), "does not exist"),
     ] {
-        let refused = refusal(&["snapshot", "restore", &file, "--data-dir", &new]);
+        let refused = stderr_of_failure(&["snapshot", "restore", &file, "--data-dir", &new]);
         assert!(refused.contains(reason) && refused.contains(&file), "{file}: {refused}");
         assert!(!Path::new(&new).exists(), "{file}");
     }
@@ -293,18 +298,19 @@ fn invalid_restore_fails_before_creating_files() {
     let without_hash = scratch.path("cut-hash.db");
     let database = spoilt("database.db", &[&bytes[..bytes.len() - 32], &[0; 4096]].concat());
     for command in ["status", "hashkv"] {
-        assert!(refusal(&["snapshot", command, &flipped]).contains("SHA-256 does not match"));
-        assert!(refusal(&["snapshot", command, &without_hash]).contains("has no trailing hash"));
-        let unchecked = text(KELSON, &["snapshot", command, &without_hash, "--skip-hash-check"]);
-        assert_eq!(unchecked, text(KELSON, &["snapshot", command, &good]));
-        assert!(text(KELSON, &["snapshot", command, &database]).contains(&unchecked));
+        assert!(stderr_of_failure(&["snapshot", command, &flipped]).contains("SHA-256 does not match"));
+        assert!(stderr_of_failure(&["snapshot", command, &without_hash]).contains("has no trailing hash"));
+        let unchecked = stdout_of(KELSON, &["snapshot", command, &without_hash, "--skip-hash-check"]);
+        assert_eq!(unchecked, stdout_of(KELSON, &["snapshot", command, &good]));
+        assert!(stdout_of(KELSON, &["snapshot", command, &database]).contains(&unchecked));
     }
     *wrong_hash.last_mut().unwrap() ^= 1;
-    let unchecked = text(KELSON, &["snapshot", "status", &spoilt("hash.db", &wrong_hash), "--skip-hash-check"]);
-    assert_eq!(unchecked, text(KELSON, &["snapshot", "status", &good]));
-    let by_etcdutl = refusal(&["utl", "snapshot", "restore", &scratch.path("flipped.db"), "--data-dir", &new]);
+    let unchecked = stdout_of(KELSON, &["snapshot", "status", &spoilt("hash.db", &wrong_hash), "--skip-hash-check"]);
+    assert_eq!(unchecked, stdout_of(KELSON, &["snapshot", "status", &good]));
+    let by_etcdutl =
+        stderr_of_failure(&["utl", "snapshot", "restore", &scratch.path("flipped.db"), "--data-dir", &new]);
     assert!(by_etcdutl.starts_with("Error: expected sha256 [") && by_etcdutl.contains("], got ["), "{by_etcdutl}");
-    let more = |args: &[&str]| refusal(&[&["snapshot", "restore", &good, "--data-dir", &new], args].concat());
+    let more = |args: &[&str]| stderr_of_failure(&[&["snapshot", "restore", &good, "--data-dir", &new], args].concat());
     assert!(more(&["--bump-revision=3"]).contains("must be used together"));
     assert!(more(&["--bump-revision=9223372036854775805", "--mark-compacted"]).contains("smaller number"));
     assert!(more(&["--name=b", "--initial-cluster=a=http://127.0.0.1:1"]).contains("local name"));
@@ -314,11 +320,11 @@ fn invalid_restore_fails_before_creating_files() {
     fs::write(format!("{occupied}/file"), "").unwrap();
     assert!(more(&["--wal-dir", &occupied]).contains("choose a new --wal-dir"));
     assert!(!Path::new(&new).exists());
-    let refused = refusal(&["snapshot", "restore", &good, "--data-dir", &occupied]);
+    let refused = stderr_of_failure(&["snapshot", "restore", &good, "--data-dir", &occupied]);
     assert!(refused.contains(&occupied) && refused.contains("choose a new --data-dir"), "{refused}");
 
-    text(KELSON, &["snapshot", "restore", &good, "--data-dir", &new]);
-    let refused = refusal(&["snapshot", "restore", &good, "--data-dir", &new]);
+    stdout_of(KELSON, &["snapshot", "restore", &good, "--data-dir", &new]);
+    let refused = stderr_of_failure(&["snapshot", "restore", &good, "--data-dir", &new]);
     assert!(refused.contains("is not empty"), "{refused}");
     // The WAL records that a snapshot existed, so the member must not start without it.
     fs::remove_dir_all(format!("{new}/member/state/data")).unwrap();
@@ -355,13 +361,13 @@ async fn snapshot_save_supports_tls_and_auth_like_etcdctl() {
         .started()
         .await;
     member.connect().await.fill().await;
-    member.connect().await.let_in_only("root", "secret").await;
+    member.connect().await.enable_auth("root", "secret").await;
 
     let file = scratch.path("s.db");
     let save = ["snapshot", "save", &file, "--endpoints", &secure, "--cacert", &ca];
     let shown = [&save[..], &["--cert", &cert, "--key", &key]].concat();
     let refused = |args: &[&str], reason: &str| {
-        let refused = refusal(args);
+        let refused = stderr_of_failure(args);
         assert!(refused.contains(reason), "{args:?}: {refused}");
         assert!(!Path::new(&file).exists() && !Path::new(&format!("{file}.part")).exists());
     };
@@ -370,8 +376,8 @@ async fn snapshot_save_supports_tls_and_auth_like_etcdctl() {
     refused(&["snapshot", "save", &file, "--endpoints", secure.trim_start_matches("https://")], "https://");
     refused(&shown, "user name");
     refused(&[&shown[..], &["--user", "root:wrong"]].concat(), "invalid user ID or password");
-    text(KELSON, &[&shown[..], &["--user", "root:secret"]].concat());
-    let status = text(KELSON, &["snapshot", "status", &file]);
+    stdout_of(KELSON, &[&shown[..], &["--user", "root:secret"]].concat());
+    let status = stdout_of(KELSON, &["snapshot", "status", &file]);
     assert!(status.ends_with(", 3.7.0\n"), "{status}");
 
     // etcdctl's environment variables work in place of flags.
@@ -388,11 +394,15 @@ async fn snapshot_save_supports_tls_and_auth_like_etcdctl() {
     let output = Command::new(KELSON).args(["snapshot", "save", &again]).envs(variables).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     assert!(output.stderr.is_empty(), "no terminal is told how far it has come");
-    if let Some(peers) = peers() {
+    if let Some(etcd_tools) = etcd_dir() {
         let theirs = scratch.path("theirs.db");
-        let output = Command::new(peers.join("etcdctl")).args(["snapshot", "save", &theirs]).envs(variables).output();
+        let output =
+            Command::new(etcd_tools.join("etcdctl")).args(["snapshot", "save", &theirs]).envs(variables).output();
         assert!(output.unwrap().status.success());
-        assert_eq!(text(KELSON, &["snapshot", "hashkv", &theirs]), text(KELSON, &["snapshot", "hashkv", &again]));
+        assert_eq!(
+            stdout_of(KELSON, &["snapshot", "hashkv", &theirs]),
+            stdout_of(KELSON, &["snapshot", "hashkv", &again])
+        );
     }
 }
 
@@ -401,7 +411,7 @@ fn failed_save_reports_cause_and_leaves_no_file() {
     let scratch = Scratch::new();
     let file = scratch.path("s.db");
     let url = free_url();
-    let refused = refusal(&["snapshot", "save", &file, "--endpoints", &url]);
+    let refused = stderr_of_failure(&["snapshot", "save", &file, "--endpoints", &url]);
     assert!(refused.contains(&url) && refused.contains("check that a member is running"), "{refused}");
     assert_eq!(fs::read_dir(scratch.0.path()).unwrap().count(), 0);
     for (args, reason) in [
@@ -412,10 +422,10 @@ fn failed_save_reports_cause_and_leaves_no_file() {
         (&["burn"], "unknown command: snapshot burn"),
         (&[], "missing command"),
     ] {
-        let refused = refusal(&[&["snapshot"], args].concat());
+        let refused = stderr_of_failure(&[&["snapshot"], args].concat());
         assert!(refused.contains(reason), "{args:?}: {refused}");
     }
     for args in [&["--help"][..], &["save", "--help"], &["status", "-h"], &["restore", "--help"]] {
-        assert!(text(KELSON, &[&["snapshot"], args].concat()).contains("Examples:"), "{args:?}");
+        assert!(stdout_of(KELSON, &[&["snapshot"], args].concat()).contains("Examples:"), "{args:?}");
     }
 }

@@ -34,7 +34,7 @@ fn wal_files(member: &Member, extension: &str) -> Vec<PathBuf> {
 }
 
 /// Runs an offline tool, which must leave the member's directory as it is.
-fn tool(member: &Member, before: &[&str], after: &[&OsStr]) -> (bool, String) {
+fn run_offline_tool(member: &Member, before: &[&str], after: &[&OsStr]) -> (bool, String) {
     let unchanged = tree(&member.data);
     let output = Command::new(KELSON).args(before).arg(&member.data).args(after).output().unwrap();
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
@@ -44,18 +44,18 @@ fn tool(member: &Member, before: &[&str], after: &[&OsStr]) -> (bool, String) {
 
 /// Returns the member's log.
 pub async fn assert_refused(member: &mut Member) -> String {
-    let (is_intact, report) = tool(member, &["verify"], &[]);
+    let (is_intact, report) = run_offline_tool(member, &["verify"], &[]);
     assert!(!is_intact && report.contains("kelson recover"), "{report}");
     let unchanged = tree(&member.data);
     member.restart();
-    let (code, log) = member.ended().await;
+    let (code, log) = member.wait_for_exit().await;
     assert!(code == Some(1) && log.contains("kelson recover"), "{code:?}: {log}");
     assert_eq!(tree(&member.data), unchanged, "the refusal changed the directory");
     log
 }
 
 /// Starts a member that never purges its WAL.
-async fn started(root: &Path) -> Member {
+async fn start_member(root: &Path) -> Member {
     let mut member = Member::new(KELSON, root, "m").with_flags(&["--snapshot-log-bytes=1000000000"]);
     member.start("", "new");
     member.ready().await;
@@ -75,7 +75,7 @@ async fn fill_a_segment(member: &Member) -> usize {
 #[tokio::test]
 async fn a_missing_newest_segment_is_refused_and_recover_has_every_write() {
     let root = tempfile::tempdir().unwrap();
-    let mut member = started(root.path()).await;
+    let mut member = start_member(root.path()).await;
     let revision = fill_a_segment(&member).await;
     member.stop().await;
     let segments = wal_files(&member, "log");
@@ -88,7 +88,7 @@ async fn a_missing_newest_segment_is_refused_and_recover_has_every_write() {
     assert!(assert_refused(&mut member).await.contains("has applied"));
 
     let mut recovered = Member::new(KELSON, root.path(), "recovered");
-    let (is_done, report) = tool(&member, &["recover"], &["--data-dir".as_ref(), recovered.data.as_ref()]);
+    let (is_done, report) = run_offline_tool(&member, &["recover"], &["--data-dir".as_ref(), recovered.data.as_ref()]);
     assert!(is_done && report.contains(&format!("revision {revision},")), "{report}");
     recovered.start("", "new");
     recovered.ready().await;
@@ -99,7 +99,7 @@ async fn a_missing_newest_segment_is_refused_and_recover_has_every_write() {
 #[tokio::test]
 async fn an_older_copy_of_the_wal_is_refused_after_a_kill_and_recover_reports_the_loss() {
     let root = tempfile::tempdir().unwrap();
-    let mut member = started(root.path()).await;
+    let mut member = start_member(root.path()).await;
     member.client().put("key", "old").await;
     let segment = wal_files(&member, "log").swap_remove(0);
     member.stop().await;
@@ -112,7 +112,8 @@ async fn an_older_copy_of_the_wal_is_refused_after_a_kill_and_recover_reports_th
 
     fs::write(&segment, older).unwrap();
     assert!(assert_refused(&mut member).await.contains("an older copy"));
-    let (is_done, report) = tool(&member, &["recover"], &["--data-dir".as_ref(), root.path().join("new").as_ref()]);
+    let (is_done, report) =
+        run_offline_tool(&member, &["recover"], &["--data-dir".as_ref(), root.path().join("new").as_ref()]);
     // On a slow machine the manifest may have the write.
     assert!(
         is_done && (report.contains("LOST: every revision from 3 on") || report.contains("revision 3,")),
@@ -128,13 +129,17 @@ async fn an_older_copy_of_the_wal_is_refused_after_a_kill_and_recover_reports_th
 #[tokio::test]
 async fn recover_without_a_wal_needs_an_empty_directory_and_never_rules_out_a_loss() {
     let root = tempfile::tempdir().unwrap();
-    let mut member = started(root.path()).await;
+    let mut member = start_member(root.path()).await;
     member.client().put("key", "old").await;
     member.stop().await;
     let (wal, empty) = (member.data.join("member/log"), root.path().join("empty"));
     let recover = |target: &str, wal: &Path| {
         let target = root.path().join(target);
-        tool(&member, &["recover"], &["--data-dir".as_ref(), target.as_ref(), "--from-wal-dir".as_ref(), wal.as_ref()])
+        run_offline_tool(
+            &member,
+            &["recover"],
+            &["--data-dir".as_ref(), target.as_ref(), "--from-wal-dir".as_ref(), wal.as_ref()],
+        )
     };
     let (is_done, report) = recover("intact", &wal);
     assert!(is_done && report.contains("no data was lost"), "{report}");
@@ -156,17 +161,17 @@ async fn recover_without_a_wal_needs_an_empty_directory_and_never_rules_out_a_lo
 #[tokio::test]
 async fn verify_fails_for_a_member_that_is_marked_as_rolled_back() {
     let root = tempfile::tempdir().unwrap();
-    let mut member = started(root.path()).await;
+    let mut member = start_member(root.path()).await;
     member.stop().await;
     fs::write(member.data.join("member/rolled-back"), "").unwrap();
-    let (is_intact, report) = tool(&member, &["verify"], &[]);
+    let (is_intact, report) = run_offline_tool(&member, &["verify"], &[]);
     assert!(!is_intact && report.contains("was rolled back"), "{report}");
 }
 
 #[tokio::test]
 async fn offline_tools_read_everything_and_write_nothing() {
     let root = tempfile::tempdir().unwrap();
-    let mut member = started(root.path()).await;
+    let mut member = start_member(root.path()).await;
     let revision = fill_a_segment(&member).await;
     member.stop().await;
     for case in ["stopped", "killed", "corrupt index", "corrupt manifest", "no state"] {
@@ -181,12 +186,13 @@ async fn offline_tools_read_everything_and_write_nothing() {
             "no state" => fs::remove_dir_all(member.data.join("member/state")).unwrap(),
             _ => {}
         }
-        let (is_intact, report) = tool(&member, &["verify"], &[]);
+        let (is_intact, report) = run_offline_tool(&member, &["verify"], &[]);
         assert_eq!(is_intact, case != "corrupt manifest", "{case}: {report}");
-        let (is_done, report) = tool(&member, &["inspect"], &[]);
+        let (is_done, report) = run_offline_tool(&member, &["inspect"], &[]);
         assert!(is_done && report.contains(&format!("revision   {revision},")), "{case}: {report}");
         let to = root.path().join(case);
-        let (is_done, report) = tool(&member, &["export", "etcd-data-dir"], &["--data-dir".as_ref(), to.as_ref()]);
+        let (is_done, report) =
+            run_offline_tool(&member, &["export", "etcd-data-dir"], &["--data-dir".as_ref(), to.as_ref()]);
         assert!(is_done && report.contains(&format!("revision {revision}")), "{case}: {report}");
     }
 }

@@ -12,7 +12,7 @@ use kelson::internal::backup::store::DirectoryStore;
 use kelson::internal::backup::{self, timestamp};
 use test_support::wait::until;
 
-use super::{Shell, compact, contents, expect, products, write};
+use super::{Shell, compact, contents, expect, start_kelson_and_etcd, write};
 use crate::backup::export;
 use crate::helpers::test_server::TestServer;
 
@@ -149,7 +149,7 @@ async fn history_reports_a_gap_and_continues_from_the_next_base() {
 #[tokio::test]
 async fn snapshot_files_reach_compacted_revisions() {
     let other = TestServer::start().await;
-    for (shell, member) in products().await {
+    for (shell, member) in start_kelson_and_etcd().await {
         write(&member, "/a=1 /a=2 /b=1 -/b other=1").await;
         compact(&member, 3).await;
         shell.expect("ctl snapshot save s.db", 0, "").await;

@@ -34,7 +34,7 @@ fn command(shell: &Shell, server: &BucketServer, line: &str) -> Command {
 
 fn downloads(server: &BucketServer) -> Vec<String> {
     let path = |head: &String| Some(head.strip_prefix("GET /bucket/backup/")?.split(' ').next()?.to_owned());
-    server.heads().iter().filter_map(path).collect()
+    server.request_headers().iter().filter_map(path).collect()
 }
 
 #[tokio::test]

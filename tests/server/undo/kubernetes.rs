@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use serde_json::{Value, json};
 use test_support::skip;
 
-use super::{Shell, expect, products};
+use super::{Shell, expect, start_kelson_and_etcd};
 use crate::helpers::KELSON;
 use crate::helpers::grpc::{delete, range};
 use crate::helpers::test_server::TestServer;
@@ -44,7 +44,7 @@ async fn a_namespace_is_written_after_its_objects_and_each_object_after_its_owne
         "clusterroles/shop",
         "example.com/shop/global",
     ];
-    for (shell, member) in products().await {
+    for (shell, member) in start_kelson_and_etcd().await {
         for (key, value) in restored.iter().cloned().chain(left_out.map(|key| (key, owned(key, "z")))) {
             member.put(&format!("/registry/{key}"), &value).await;
         }

@@ -1,4 +1,4 @@
-//! Tests of `kelson history`, `diff` and `undo` on a running cluster. Tests that use [`products`]
+//! Tests of `kelson history`, `diff` and `undo` on a running cluster. Tests that use [`start_kelson_and_etcd`]
 //! also run on etcd if it is installed.
 
 mod archives;
@@ -15,13 +15,13 @@ use kelson::proto::etcdserverpb as pb;
 use kelson::testing::Cluster;
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use test_support::etcd::tool;
+use test_support::etcd::etcd_tool;
 use test_support::skip;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::helpers::KELSON;
-use crate::helpers::grpc::{delete, put, put_op, range, then};
+use crate::helpers::grpc::{delete, put, put_op, range, unconditional_txn};
 use crate::helpers::test_server::TestServer;
 
 /// Runs commands against one endpoint, in a home directory of their own.
@@ -63,9 +63,9 @@ async fn expect(mut command: Command, code: i32, part: &str) -> String {
     stdout
 }
 
-async fn products() -> Vec<(Shell, TestServer)> {
+async fn start_kelson_and_etcd() -> Vec<(Shell, TestServer)> {
     let mut members = vec![TestServer::start_with(Config::for_test()).await];
-    match tool("etcd") {
+    match etcd_tool("etcd") {
         Some(etcd) => members.push(TestServer::start_etcd(&etcd).await),
         None => skip("etcd is not installed"),
     }
@@ -106,7 +106,7 @@ async fn metric(member: &TestServer, name: &str) -> f64 {
 
 #[tokio::test]
 async fn history_opens_no_watch_on_a_large_etcd_unless_allowed() {
-    let Some(etcd) = tool("etcd") else { return skip("etcd is not installed") };
+    let Some(etcd) = etcd_tool("etcd") else { return skip("etcd is not installed") };
     let member = TestServer::start_etcd(&etcd).await;
     let shell = Shell::new(&member.endpoint);
     write(&member, "a=1 -a").await;
@@ -126,7 +126,7 @@ async fn history_opens_no_watch_on_a_large_etcd_unless_allowed() {
 
 #[tokio::test]
 async fn history_of_a_prefix_lists_every_key_of_a_revision() {
-    for (shell, member) in products().await {
+    for (shell, member) in start_kelson_and_etcd().await {
         write(&member, "/a=1 /b=1 other=1 /a=2").await;
         member.kv().delete_range(delete("/", "0")).await.unwrap();
         let expected = "revision 2  \"/a\"  version 1  \"1\"\nrevision 3  \"/b\"  version 1  \"1\"\n\
@@ -165,14 +165,14 @@ async fn a_rate_limit_slows_an_undo_down() {
     let mut config = Config::for_test();
     config.rate_limits.by_address = 20;
     let member = TestServer::start_with(config).await;
-    member.kv().txn(then((0..50).map(|key| put_op(&format!("/{key}"), "1")).collect())).await.unwrap();
+    member.kv().txn(unconditional_txn((0..50).map(|key| put_op(&format!("/{key}"), "1")).collect())).await.unwrap();
     member.kv().delete_range(delete("/", "0")).await.unwrap();
     Shell::new(&member.endpoint).expect("undo --prefix / --to 2 --apply", 0, "Applied: restore 50\n").await;
 }
 
 #[tokio::test]
 async fn history_crosses_deletions_and_starts_at_the_compaction() {
-    for (shell, member) in products().await {
+    for (shell, member) in start_kelson_and_etcd().await {
         shell.expect("history a", 0, "Searched revisions 1 to 1: 0 changes").await;
         write(&member, "a=1 a=2 ab=x -a a=3 -a ab=y").await;
         let rest =
@@ -191,7 +191,7 @@ async fn history_crosses_deletions_and_starts_at_the_compaction() {
 
 #[tokio::test]
 async fn undo_reverses_the_diff_and_keeps_other_writes() {
-    for (shell, member) in products().await {
+    for (shell, member) in start_kelson_and_etcd().await {
         write(&member, "/a=1 /b=1 /c=1 -/a /b=2 /c=1 /d=2 other=2").await;
         let diff = "deleted \"/a\"\n  - \"1\"\nchanged \"/b\"\n  - \"1\"\n  + \"2\"\nadded   \"/d\"\n  + \"2\"\n\
                     From revision 4 to 9: 1 added, 1 changed, 1 deleted\n";
@@ -216,7 +216,7 @@ const LATER_WRITES: &str = "/b=3 /c=3 -/d /e=3 -/e /f=3";
 
 #[tokio::test]
 async fn writes_after_the_plan_survive_apply_and_resume() {
-    for (shell, member) in products().await {
+    for (shell, member) in start_kelson_and_etcd().await {
         write(&member, MISTAKE).await;
         shell.expect(UNDO, 0, "--to 6 --planned-at 12 --apply --delete-new").await;
         write(&member, LATER_WRITES).await;
@@ -255,7 +255,7 @@ async fn expect_with_race(member: &TestServer, line: &str, race: impl AsyncFnOnc
 async fn writes_that_race_with_the_transaction_survive() {
     for (steps, expected) in [(LATER_WRITES, "/a=original /b=3 /c=3 /f=3"), ("/e=3 -/e", "/a=original /b=1 /c=1 /d=1")]
     {
-        for (_, member) in products().await {
+        for (_, member) in start_kelson_and_etcd().await {
             write(&member, MISTAKE).await;
             let race = async || write(&member, steps).await;
             expect_with_race(&member, &format!("{UNDO} --apply"), race, 3, "conflict  \"/e\"").await;
@@ -266,7 +266,7 @@ async fn writes_that_race_with_the_transaction_survive() {
 
 #[tokio::test]
 async fn live_leases_are_attached_and_expired_ones_skipped() {
-    for (shell, member) in products().await {
+    for (shell, member) in start_kelson_and_etcd().await {
         for id in 1..=3 {
             member.lease().lease_grant(pb::LeaseGrantRequest { id, ttl: 3600 }).await.unwrap();
             member.kv().put(pb::PutRequest { lease: id, ..put(&format!("/{id}"), "original") }).await.unwrap();
@@ -287,7 +287,7 @@ async fn each_key_takes_one_revision_despite_lost_responses() {
     let (shell, mut kv) =
         (Shell::new(&cluster.endpoints()[0]), pb::kv_client::KvClient::new(cluster.member(0).channel()));
     for group in 0..6 {
-        kv.txn(then((0..50).map(|key| put_op(&format!("/{group}/{key}"), "1")).collect())).await.unwrap();
+        kv.txn(unconditional_txn((0..50).map(|key| put_op(&format!("/{group}/{key}"), "1")).collect())).await.unwrap();
     }
     kv.delete_range(delete("/", "0")).await.unwrap();
     cluster.lose_responses(2);
@@ -299,7 +299,7 @@ async fn each_key_takes_one_revision_despite_lost_responses() {
 
 #[tokio::test]
 async fn values_near_the_request_limit_are_written_or_listed() {
-    for (shell, member) in products().await {
+    for (shell, member) in start_kelson_and_etcd().await {
         let long_key = format!("/{}", "k".repeat(500));
         for (key, bytes) in [("/a", 524_000), ("/b", 1_572_700), (&long_key, 1_572_200)] {
             member.put(key, &"v".repeat(bytes)).await;
@@ -355,7 +355,7 @@ async fn bad_arguments_and_a_closed_stdout_change_nothing() {
 
 #[tokio::test]
 async fn permissions_on_the_prefix_suffice_and_a_failed_undo_resumes() {
-    for (shell, member) in products().await {
+    for (shell, member) in start_kelson_and_etcd().await {
         write(&member, "/a=1 /b=1 -/a -/b").await;
         let setup = "user add root:r,user grant-role root root,user add app:a,role add app,user grant-role app app,\
                      role grant-permission app read / --prefix,auth enable";

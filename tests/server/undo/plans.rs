@@ -5,7 +5,7 @@ use std::io::{self, Write};
 
 use kelson::Config;
 use serde_json::{Value, json};
-use test_support::etcd::tool;
+use test_support::etcd::etcd_tool;
 use test_support::skip;
 use test_support::wait::until;
 
@@ -135,7 +135,7 @@ async fn a_confirmed_plan_loads_its_source_once_and_keeps_later_changes() {
 
 #[tokio::test]
 async fn a_plan_after_which_etcd_has_grown_much_needs_permission_to_stall_it() {
-    let Some(etcd) = tool("etcd") else { return skip("etcd is not installed") };
+    let Some(etcd) = etcd_tool("etcd") else { return skip("etcd is not installed") };
     let member = TestServer::start_etcd(&etcd).await;
     let shell = Shell::new(&member.endpoint);
     write(&member, "/a=1 -/a").await;

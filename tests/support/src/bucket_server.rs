@@ -12,7 +12,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 /// Keys per list response. Kept small to exercise pagination.
-const KEYS_A_PAGE: usize = 7;
+const KEYS_PER_PAGE: usize = 7;
 
 /// Lasting faults.
 #[derive(Clone, Copy, Debug, Default)]
@@ -26,7 +26,7 @@ pub struct Quirks {
 }
 
 #[derive(Default)]
-struct Held {
+struct State {
     quirks: Quirks,
     /// Objects keyed by `bucket/path`.
     objects: BTreeMap<String, Vec<u8>>,
@@ -55,7 +55,7 @@ pub struct Rejection {
 #[derive(Clone)]
 pub struct BucketServer {
     pub url: String,
-    held: Arc<Mutex<Held>>,
+    held: Arc<Mutex<State>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -76,7 +76,7 @@ struct Request {
     body: Vec<u8>,
 }
 
-struct Answer {
+struct Response {
     status: &'static str,
     headers: String,
     body: Vec<u8>,
@@ -86,7 +86,7 @@ impl BucketServer {
     pub fn start(seed: u64) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let held = Arc::new(Mutex::new(Held { state: seed, ..Held::default() }));
+        let held = Arc::new(Mutex::new(State { state: seed, ..State::default() }));
         let server = Self { url, held };
         let accepting = server.clone();
         std::thread::spawn(move || {
@@ -143,7 +143,7 @@ impl BucketServer {
         self.held.lock().redirect = Some(url.to_owned());
     }
 
-    pub fn heads(&self) -> Vec<String> {
+    pub fn request_headers(&self) -> Vec<String> {
         self.held.lock().heads.clone()
     }
 
@@ -160,15 +160,15 @@ impl BucketServer {
                 std::thread::sleep(std::time::Duration::from_millis(20));
             }
             let is_refused = quirks.fails_reads && request.method == "GET" && !is_listing;
-            let fault = if is_refused { Some(Fault::Refuse) } else { self.held.lock().draw() };
+            let fault = if is_refused { Some(Fault::Refuse) } else { self.held.lock().choose_fault() };
             if fault == Some(Fault::HangUp) {
                 return;
             }
-            let answer = match fault {
-                Some(Fault::Refuse) => Answer { status: "503 Slow Down", headers: String::new(), body: Vec::new() },
-                _ => self.held.lock().answer(request, fault == Some(Fault::Tear)),
+            let response = match fault {
+                Some(Fault::Refuse) => Response { status: "503 Slow Down", headers: String::new(), body: Vec::new() },
+                _ => self.held.lock().respond(request, fault == Some(Fault::Tear)),
             };
-            if fault == Some(Fault::HangUpAfter) || !write(stream, &answer, fault == Some(Fault::Tear)) {
+            if fault == Some(Fault::HangUpAfter) || !write(stream, &response, fault == Some(Fault::Tear)) {
                 return;
             }
         }
@@ -223,8 +223,8 @@ fn decode(text: &str) -> String {
 
 /// Writes the response, or half of its body if `tears` is set. Returns true if the connection is
 /// still usable.
-fn write(mut stream: &TcpStream, answer: &Answer, tears: bool) -> bool {
-    let Answer { status, headers, body } = answer;
+fn write(mut stream: &TcpStream, response: &Response, tears: bool) -> bool {
+    let Response { status, headers, body } = response;
     let length =
         if headers.contains("Content-Length") { String::new() } else { format!("Content-Length: {}\r\n", body.len()) };
     let head = format!("HTTP/1.1 {status}\r\n{length}{headers}\r\n");
@@ -233,8 +233,8 @@ fn write(mut stream: &TcpStream, answer: &Answer, tears: bool) -> bool {
     written.is_ok() && end == body.len()
 }
 
-impl Held {
-    fn draw(&mut self) -> Option<Fault> {
+impl State {
+    fn choose_fault(&mut self) -> Option<Fault> {
         // Marsaglia's xorshift.
         self.state ^= self.state << 13;
         self.state ^= self.state >> 7;
@@ -247,7 +247,7 @@ impl Held {
         Some(faults[(self.state >> 40) as usize % faults.len()])
     }
 
-    fn answer(&mut self, request: Request, tears: bool) -> Answer {
+    fn respond(&mut self, request: Request, tears: bool) -> Response {
         let Request { head, method, path, query, from, mut body } = request;
         self.heads.push(head.clone());
         if let Some(rejection) = &mut self.rejection
@@ -257,14 +257,14 @@ impl Held {
         {
             rejection.count -= 1;
             let body = if method == "HEAD" { "" } else { self.quirks.error_page };
-            return Answer { status: rejection.status, headers: String::new(), body: body.into() };
+            return Response { status: rejection.status, headers: String::new(), body: body.into() };
         }
         if let Some(url) = &self.redirect {
             let headers = format!("Location: {url}{}\r\n", head.split(' ').nth(1).unwrap());
-            return Answer { status: "307 Temporary Redirect", headers, body: Vec::new() };
+            return Response { status: "307 Temporary Redirect", headers, body: Vec::new() };
         }
         let ok =
-            |headers: &str, body: String| Answer { status: "200 OK", headers: headers.to_owned(), body: body.into() };
+            |headers: &str, body: String| Response { status: "200 OK", headers: headers.to_owned(), body: body.into() };
         if tears {
             body.truncate(body.len() / 2);
         }
@@ -272,7 +272,7 @@ impl Held {
         match (&*method, upload) {
             ("GET", _) if query.contains_key("list-type") => ok("", self.list(&path, &query)),
             ("GET" | "HEAD", _) => match self.objects.get(&path) {
-                None => Answer { status: "404 Not Found", headers: String::new(), body: Vec::new() },
+                None => Response { status: "404 Not Found", headers: String::new(), body: Vec::new() },
                 Some(object) => {
                     let (whole, start) = (object.len(), from.unwrap_or(0));
                     let mut headers = format!(
@@ -282,9 +282,9 @@ impl Held {
                     let body = if method == "GET" { object[start..].to_vec() } else { Vec::new() };
                     if from.is_some() {
                         headers += &format!("Content-Range: bytes {start}-{}/{whole}\r\n", whole - 1);
-                        return Answer { status: "206 Partial Content", headers, body };
+                        return Response { status: "206 Partial Content", headers, body };
                     }
-                    Answer { status: "200 OK", headers, body }
+                    Response { status: "200 OK", headers, body }
                 }
             },
             ("PUT", Some(upload)) => {
@@ -316,7 +316,7 @@ impl Held {
                 if upload.is_none() {
                     self.objects.remove(&path);
                 }
-                Answer { status: "204 No Content", headers: String::new(), body: Vec::new() }
+                Response { status: "204 No Content", headers: String::new(), body: Vec::new() }
             }
             _ => panic!("{method} {path} {query:?} is not for backups"),
         }
@@ -331,7 +331,7 @@ impl Held {
             Some(slash.map_or((&path[..], Some(object)), |at| (&path[..=prefix.len() + at], None)))
         });
         let mut found = entries.filter(|(path, _)| **path > *after).collect::<BTreeMap<_, _>>().into_iter();
-        let page: Vec<_> = found.by_ref().take(KEYS_A_PAGE).collect();
+        let page: Vec<_> = found.by_ref().take(KEYS_PER_PAGE).collect();
         let mut text = String::from("<ListBucketResult>");
         for (position, (path, object)) in page.iter().enumerate() {
             if self.quirks.has_partial_listings && (self.state >> (2 * position)).is_multiple_of(4) {
@@ -349,7 +349,7 @@ impl Held {
             );
         }
         if found.next().is_some() {
-            text += &format!("<NextContinuationToken>{}</NextContinuationToken>", page[KEYS_A_PAGE - 1].0);
+            text += &format!("<NextContinuationToken>{}</NextContinuationToken>", page[KEYS_PER_PAGE - 1].0);
         }
         text + "</ListBucketResult>"
     }

@@ -4,16 +4,16 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
 /// A child process that is killed on drop, so that a failed test does not leak it.
-pub struct Running(pub Child);
+pub struct ChildGuard(pub Child);
 
-impl Running {
+impl ChildGuard {
     /// Returns true if the process has exited.
-    pub fn is_over(&mut self) -> bool {
+    pub fn has_exited(&mut self) -> bool {
         self.0.try_wait().expect("a child can be asked").is_some()
     }
 }
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         // In most tests the process has already exited.
         if self.0.kill().is_ok() {
@@ -34,7 +34,7 @@ pub fn run(program: impl AsRef<Path>, args: &[&str]) -> Output {
 }
 
 /// Runs a command that must succeed and returns its stdout.
-pub fn text(program: impl AsRef<Path>, args: &[&str]) -> String {
+pub fn stdout_of(program: impl AsRef<Path>, args: &[&str]) -> String {
     let output = run(program, args);
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{args:?}: {stderr}");

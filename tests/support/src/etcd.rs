@@ -9,13 +9,13 @@ pub fn search_dir() -> PathBuf {
 }
 
 /// Returns the path of one of etcd's binaries, if it is installed.
-pub fn tool(name: &str) -> Option<PathBuf> {
+pub fn etcd_tool(name: &str) -> Option<PathBuf> {
     Some(search_dir().join(name)).filter(|path| path.is_file())
 }
 
 /// Returns the directory with etcd's binaries, or prints a skip notice if one is missing.
-pub fn peers() -> Option<PathBuf> {
-    if ["etcd", "etcdctl", "etcdutl"].iter().all(|name| tool(name).is_some()) {
+pub fn etcd_dir() -> Option<PathBuf> {
+    if ["etcd", "etcdctl", "etcdutl"].iter().all(|name| etcd_tool(name).is_some()) {
         return Some(search_dir());
     }
     println!("skipped: no etcd, etcdctl, etcdutl in {}", search_dir().display());

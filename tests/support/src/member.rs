@@ -23,7 +23,7 @@ use tonic_prost::ProstCodec;
 
 use crate::port::free_url;
 use crate::route::Route;
-use crate::wait::PATIENCE;
+use crate::wait::WAIT_TIMEOUT;
 
 /// Timeout for one readiness probe. It is longer than an election.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -169,7 +169,7 @@ impl Member {
     /// Starts a cluster of one that must exit with an error, and returns its log.
     pub async fn start_failure(mut self) -> String {
         self.start_alone();
-        let (code, log) = self.ended().await;
+        let (code, log) = self.wait_for_exit().await;
         assert_ne!(code, Some(0), "{log}");
         log
     }
@@ -239,7 +239,7 @@ impl Member {
                 self.pause_while_running().await;
             }
         };
-        let result = tokio::time::timeout(PATIENCE, waiting).await;
+        let result = tokio::time::timeout(WAIT_TIMEOUT, waiting).await;
         assert!(result.is_ok(), "{} is not ready:\n{}", self.name, self.log());
     }
 
@@ -253,7 +253,7 @@ impl Member {
                 self.pause_while_running().await;
             }
         };
-        let result = tokio::time::timeout(PATIENCE, waiting).await;
+        let result = tokio::time::timeout(WAIT_TIMEOUT, waiting).await;
         assert!(result.is_ok(), "{} serves no reads:\n{}", self.name, self.log());
         self
     }
@@ -289,7 +289,7 @@ impl Member {
     }
 
     /// Returns the process's peak RSS.
-    pub fn peak_bytes(&self) -> u64 {
+    pub fn peak_rss_bytes(&self) -> u64 {
         let status = format!("/proc/{}/status", self.child.as_ref().expect("it runs").id());
         let status = std::fs::read_to_string(status).unwrap();
         let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
@@ -311,13 +311,13 @@ impl Member {
     /// Sends SIGTERM and waits for a clean exit.
     pub async fn stop(&mut self) {
         self.signal(Signal::TERM);
-        let (code, log) = self.ended().await;
+        let (code, log) = self.wait_for_exit().await;
         // etcd raises the signal again after its shutdown.
         assert!(code == Some(0) || self.is_etcd(), "exit code {code:?}:\n{log}");
     }
 
     /// Waits for the process to exit, and returns its exit code and log.
-    pub async fn ended(&mut self) -> (Option<i32>, String) {
+    pub async fn wait_for_exit(&mut self) -> (Option<i32>, String) {
         let child = self.child.as_mut().expect("it was started");
         let waiting = async {
             loop {
@@ -327,7 +327,7 @@ impl Member {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        let Ok(code) = tokio::time::timeout(PATIENCE, waiting).await else {
+        let Ok(code) = tokio::time::timeout(WAIT_TIMEOUT, waiting).await else {
             panic!("{} does not end:\n{}", self.name, self.log());
         };
         self.child = None;

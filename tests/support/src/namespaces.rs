@@ -22,12 +22,12 @@ impl Network {
         network.add(&hub)?;
         ip(&["-n", &hub, "link", "add", "bridge", "type", "bridge"])?;
         ip(&["-n", &hub, "link", "set", "bridge", "up"])?;
-        for place in 0..machines {
-            let (name, port) = (format!("{prefix}-{place}"), format!("port{place}"));
+        for index in 0..machines {
+            let (name, port) = (format!("{prefix}-{index}"), format!("port{index}"));
             network.add(&name)?;
             ip(&["-n", &hub, "link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &name])?;
             ip(&["-n", &hub, "link", "set", &port, "master", "bridge", "up"])?;
-            ip(&["-n", &name, "address", "add", &format!("{}/24", Self::address(place)), "dev", "eth0"])?;
+            ip(&["-n", &name, "address", "add", &format!("{}/24", Self::address(index)), "dev", "eth0"])?;
             ip(&["-n", &name, "link", "set", "lo", "up"])?;
             ip(&["-n", &name, "link", "set", "eth0", "up"])?;
         }
@@ -41,24 +41,24 @@ impl Network {
     }
 
     /// Returns the name of a machine's namespace.
-    pub fn name(&self, place: usize) -> &str {
+    pub fn name(&self, index: usize) -> &str {
         // Index 0 is the bridge's namespace.
-        &self.names[place + 1]
+        &self.names[index + 1]
     }
 
     /// Returns a machine's IP address.
-    pub fn address(place: usize) -> String {
-        format!("10.99.0.{}", place + 1)
+    pub fn address(index: usize) -> String {
+        format!("10.99.0.{}", index + 1)
     }
 
     /// Takes a machine's link down.
-    pub fn cut(&self, place: usize) {
-        ip(&["-n", self.name(place), "link", "set", "eth0", "down"]).unwrap();
+    pub fn cut(&self, index: usize) {
+        ip(&["-n", self.name(index), "link", "set", "eth0", "down"]).unwrap();
     }
 
     /// Brings a machine's link back up.
-    pub fn heal(&self, place: usize) {
-        ip(&["-n", self.name(place), "link", "set", "eth0", "up"]).unwrap();
+    pub fn heal(&self, index: usize) {
+        ip(&["-n", self.name(index), "link", "set", "eth0", "up"]).unwrap();
     }
 }
 

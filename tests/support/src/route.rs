@@ -87,7 +87,7 @@ impl Route {
     async fn connect(&self, address: &str) -> io::Result<Box<dyn Stream>> {
         let stream = match &self.namespace {
             None => TcpStream::connect(address).await?,
-            Some(namespace) => connect_within(namespace.clone(), address.to_owned()).await?,
+            Some(namespace) => connect_in_namespace(namespace.clone(), address.to_owned()).await?,
         };
         stream.set_nodelay(true)?;
         match &self.tls {
@@ -106,7 +106,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// Connects from a temporary thread, because a socket stays in the network namespace of the thread
 /// that created it.
-async fn connect_within(namespace: String, address: String) -> io::Result<TcpStream> {
+async fn connect_in_namespace(namespace: String, address: String) -> io::Result<TcpStream> {
     let (answer, connected) = tokio::sync::oneshot::channel::<io::Result<std::net::TcpStream>>();
     std::thread::spawn(move || {
         let connect = || {

@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::time::{Duration, SystemTime};
 
 /// Timeout for any wait. It is long enough for a busy machine, so only a failing test reaches it.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Ends a wait for a member that keeps writing and never reaches the goal.
 const PERIODS_MAX: usize = 15;
@@ -20,7 +20,7 @@ pub async fn until<F: Future<Output = bool>>(what: &str, mut holds: impl FnMut()
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    tokio::time::timeout(PATIENCE, waiting).await.unwrap_or_else(|_| panic!("timed out waiting for: {what}"));
+    tokio::time::timeout(WAIT_TIMEOUT, waiting).await.unwrap_or_else(|_| panic!("timed out waiting for: {what}"));
 }
 
 /// The size and modification time of every file below `directory`, except the members' log output.
@@ -56,11 +56,11 @@ pub async fn until_unchanged<L: PartialEq, F: Future<Output = bool>>(
     });
     let mut before = list();
     for _ in 0..PERIODS_MAX {
-        if tokio::time::timeout(PATIENCE, &mut waiting).await.is_ok() {
+        if tokio::time::timeout(WAIT_TIMEOUT, &mut waiting).await.is_ok() {
             return;
         }
         let now = list();
-        assert!(now != before, "no file changed for {PATIENCE:?} while waiting until {what}");
+        assert!(now != before, "no file changed for {WAIT_TIMEOUT:?} while waiting until {what}");
         before = now;
     }
     panic!("files keep changing, but never so that {what}");

@@ -42,12 +42,12 @@ async fn await_tolerance(member: &Member, failures: u32) {
 }
 
 #[tokio::test]
-async fn leader_with_a_hung_disk_hands_over_and_is_reported() {
+async fn leader_with_a_hung_disk_transfers_leadership_and_is_reported() {
     let root = tempfile::tempdir().unwrap();
     let mut members = three_members(root.path());
     start_all(&mut members).await;
-    let place = leader(&members).await;
-    let (sick, other) = (&members[place], &members[(place + 1) % 3]);
+    let index = leader(&members).await;
+    let (sick, other) = (&members[index], &members[(index + 1) % 3]);
     let sick_id = sick.client().status(0).await.unwrap().header.unwrap().member_id;
     await_tolerance(other, 1).await;
 
@@ -129,7 +129,7 @@ async fn snapshot_transfer_and_large_apply_need_no_new_thread() {
     let client = members[0].client();
     for batch in 0..40 {
         let puts = || (0..100).map(|key| grpc::put_op(&format!("key/{batch}/{key}"), "value")).collect();
-        until("a write succeeds", async || client.kv(0).txn(grpc::then(puts())).await.is_ok()).await;
+        until("a write succeeds", async || client.kv(0).txn(grpc::unconditional_txn(puts())).await.is_ok()).await;
     }
     super::write_until_purged(&members[..2]).await;
     members[2].restart();

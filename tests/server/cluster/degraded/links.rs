@@ -156,7 +156,7 @@ async fn term_of(member: &Member) -> u64 {
 }
 
 #[tokio::test]
-async fn leader_that_nobody_can_call_is_replaced() {
+async fn unreachable_leader_is_replaced() {
     let root = tempfile::tempdir().unwrap();
     let (members, relays) = start_behind_relays(root.path(), &["--election-timeout=1000".to_owned()]).await;
     let term = term_of(&members[0]).await;
@@ -169,7 +169,7 @@ async fn leader_that_nobody_can_call_is_replaced() {
 }
 
 #[tokio::test]
-async fn fast_election_needs_a_candidate_that_can_be_called() {
+async fn fast_election_needs_a_reachable_candidate() {
     let root = tempfile::tempdir().unwrap();
     let (mut members, relays) = start_behind_relays(root.path(), &["--election-timeout=50000".to_owned()]).await;
     let first = leader(&members).await;

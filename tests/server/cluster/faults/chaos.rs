@@ -16,20 +16,20 @@ const DEADLINE: Duration = Duration::from_secs(2);
 
 /// The outcome of a write as the client sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Known {
+enum WriteOutcome {
     Done(i64),
     NotDone,
-    Nothing,
+    Unknown,
 }
 
-fn known(answer: Result<tonic::Response<pb::PutResponse>, Status>) -> Known {
-    match answer {
-        Ok(answer) => Known::Done(answer.into_inner().header.expect("a header").revision),
+fn outcome_of(response: Result<tonic::Response<pb::PutResponse>, Status>) -> WriteOutcome {
+    match response {
+        Ok(response) => WriteOutcome::Done(response.into_inner().header.expect("a header").revision),
         // Only these errors guarantee that nothing was proposed.
         Err(status) if ["etcdserver: no leader", "etcdserver: not leader"].contains(&status.message()) => {
-            Known::NotDone
+            WriteOutcome::NotDone
         }
-        Err(_) => Known::Nothing,
+        Err(_) => WriteOutcome::Unknown,
     }
 }
 
@@ -41,21 +41,21 @@ struct Load {
 }
 
 /// Writes unique keys through one member until `load.end` is set.
-async fn keep_writing(mut client: KvClient<Channel>, name: usize, load: Arc<Load>) -> Vec<(String, Known)> {
+async fn keep_writing(mut client: KvClient<Channel>, name: usize, load: Arc<Load>) -> Vec<(String, WriteOutcome)> {
     let mut written = Vec::new();
     while !load.end.load(Ordering::Relaxed) {
         let key = format!("{name}-{:05}", written.len());
-        let answer = tokio::time::timeout(DEADLINE, client.put(put(&key, &key))).await;
-        let known = answer.map_or(Known::Nothing, known);
+        let response = tokio::time::timeout(DEADLINE, client.put(put(&key, &key))).await;
+        let known = response.map_or(WriteOutcome::Unknown, outcome_of);
         written.push((key, known));
-        load.acknowledged.fetch_add(usize::from(matches!(known, Known::Done(_))), Ordering::Relaxed);
+        load.acknowledged.fetch_add(usize::from(matches!(known, WriteOutcome::Done(_))), Ordering::Relaxed);
         // Back off, because requests to a stopped member fail immediately.
-        tokio::time::sleep(Duration::from_millis(if known == Known::Nothing { 10 } else { 1 })).await;
+        tokio::time::sleep(Duration::from_millis(if known == WriteOutcome::Unknown { 10 } else { 1 })).await;
     }
     written
 }
 
-async fn fault(cluster: &mut Cluster, random: &mut Random) {
+async fn inject_fault(cluster: &mut Cluster, random: &mut Random) {
     let victim = random.pick(&[0, 1, 2]);
     let others = followers(cluster, victim);
     match random.below(6) {
@@ -87,7 +87,7 @@ async fn fault(cluster: &mut Cluster, random: &mut Random) {
     cluster.leader().await;
 }
 
-async fn chaos(seed: u64) {
+async fn run_random_faults(seed: u64) {
     println!("seed {seed}");
     let mut random = Random::new(seed);
     let mut cluster = Cluster::builder().timing(20, 200).seed(seed).start().await.unwrap();
@@ -98,7 +98,7 @@ async fn chaos(seed: u64) {
         let before = load.acknowledged.load(Ordering::Relaxed);
         until("writes between faults", || async { load.acknowledged.load(Ordering::Relaxed) > before + 1 }).await;
         tokio::time::sleep(Duration::from_millis(random.below(100) as u64)).await;
-        fault(&mut cluster, &mut random).await;
+        inject_fault(&mut cluster, &mut random).await;
     }
     load.end.store(true, Ordering::Relaxed);
     let mut written = Vec::new();
@@ -115,11 +115,11 @@ async fn chaos(seed: u64) {
     for (key, known) in &written {
         let found = there.get(key).map(|kv| (kv.version(), kv.mod_revision(), text(kv.value())));
         match (known, found) {
-            (Known::Done(revision), Some((1, at, value))) => {
+            (WriteOutcome::Done(revision), Some((1, at, value))) => {
                 assert!(at == *revision && value == *key, "{key} was answered with {revision} and is at {at}");
                 done += 1;
             }
-            (Known::Nothing, None | Some((1, ..))) | (Known::NotDone, None) => {}
+            (WriteOutcome::Unknown, None | Some((1, ..))) | (WriteOutcome::NotDone, None) => {}
             (known, found) => panic!("{key}: {known:?}, but {found:?}"),
         }
     }
@@ -128,10 +128,10 @@ async fn chaos(seed: u64) {
 
 #[tokio::test]
 async fn acknowledged_writes_apply_exactly_once_under_faults_seed_1() {
-    chaos(1).await;
+    run_random_faults(1).await;
 }
 
 #[tokio::test]
 async fn acknowledged_writes_apply_exactly_once_under_faults_seed_2() {
-    chaos(2).await;
+    run_random_faults(2).await;
 }

@@ -44,21 +44,21 @@ fn maintenance(cluster: &Cluster, member: usize) -> MaintenanceClient<Channel> {
 
 /// Starts three members with an election timeout long enough to avoid spurious elections on a busy
 /// machine.
-async fn steady() -> Cluster {
+async fn start_stable_cluster() -> Cluster {
     Cluster::builder().timing(50, 1000).start().await.expect("a cluster starts")
 }
 
 /// Writes a key through `member` and returns the new revision.
 async fn write(cluster: &Cluster, member: usize, key: &str, value: &str) -> i64 {
-    let answer = kv(cluster, member).put(put(key, value)).await.expect("a put").into_inner();
-    answer.header.expect("a header").revision
+    let response = kv(cluster, member).put(put(key, value)).await.expect("a put").into_inner();
+    response.header.expect("a header").revision
 }
 
 /// Reads a key through `member`.
 async fn read(cluster: &Cluster, member: usize, key: &str, serializable: bool) -> Result<Option<String>, Status> {
     let request = pb::RangeRequest { serializable, ..range(key, "") };
-    let answer = kv(cluster, member).range(request).await?.into_inner();
-    Ok(answer.kvs.first().map(|kv| text(kv.value())))
+    let response = kv(cluster, member).range(request).await?.into_inner();
+    Ok(response.kvs.first().map(|kv| text(kv.value())))
 }
 
 /// Returns the indexes of all members except `leader`.
@@ -67,10 +67,10 @@ fn followers(cluster: &Cluster, leader: usize) -> Vec<usize> {
 }
 
 /// A watch on all keys from revision 1, served by one member.
-struct Watching(Duplex<pb::WatchRequest, pb::WatchResponse>);
+struct Watcher(Duplex<pb::WatchRequest, pb::WatchResponse>);
 
-impl Watching {
-    async fn begin(cluster: &Cluster, member: usize) -> Self {
+impl Watcher {
+    async fn open(cluster: &Cluster, member: usize) -> Self {
         let mut client = WatchClient::new(cluster.member(member).channel());
         let stream = Duplex::open(|requests| async move { client.watch(requests).await });
         let create = pb::WatchCreateRequest {
@@ -88,12 +88,12 @@ impl Watching {
     }
 
     /// Collects events, in delivery order, up to and including `revision`.
-    async fn up_to(&mut self, revision: i64) -> Vec<(String, i64)> {
+    async fn events_through(&mut self, revision: i64) -> Vec<(String, i64)> {
         let mut events: Vec<(String, i64)> = Vec::new();
         while events.last().is_none_or(|(_, last)| *last < revision) {
-            let answer = self.0.next().await.expect("the stream goes on").expect("no error");
-            assert!(!answer.canceled, "{answer:?}");
-            events.extend(answer.events.iter().map(event));
+            let response = self.0.next().await.expect("the stream goes on").expect("no error");
+            assert!(!response.canceled, "{response:?}");
+            events.extend(response.events.iter().map(event));
         }
         events
     }
@@ -101,7 +101,7 @@ impl Watching {
 
 #[tokio::test]
 async fn write_through_any_member_is_immediately_readable_on_all() {
-    let cluster = steady().await;
+    let cluster = start_stable_cluster().await;
     for by in 0..3 {
         for round in 0..5 {
             let value = format!("{by}-{round}");
@@ -122,7 +122,7 @@ async fn write_through_any_member_is_immediately_readable_on_all() {
 
 #[tokio::test]
 async fn binary_values_and_txns_replicate_identically() {
-    let cluster = steady().await;
+    let cluster = start_stable_cluster().await;
     let binary: bytes::Bytes = (0..=255).collect::<Vec<u8>>().into();
     let request = pb::PutRequest { key: binary.clone(), value: binary.clone(), ..pb::PutRequest::default() };
     kv(&cluster, 0).put(request).await.unwrap();
@@ -133,8 +133,8 @@ async fn binary_values_and_txns_replicate_identically() {
             success: vec![put_op("k", "after"), delete_op("gone", ""), put_op("more", "x")],
             failure: vec![get_op("k")],
         };
-        let answer = kv(&cluster, by).txn(txn).await.unwrap().into_inner();
-        assert_eq!(answer.succeeded, by == 0, "only the first finds the key unchanged");
+        let response = kv(&cluster, by).txn(txn).await.unwrap().into_inner();
+        assert_eq!(response.succeeded, by == 0, "only the first finds the key unchanged");
     }
     cluster.await_same_state().await;
     let all = pb::RangeRequest { serializable: true, ..range("\0", "\0") };
@@ -147,12 +147,12 @@ async fn binary_values_and_txns_replicate_identically() {
 
 #[tokio::test]
 async fn follower_watches_deliver_exactly_once_across_leader_crash() {
-    let mut cluster = steady().await;
+    let mut cluster = start_stable_cluster().await;
     let leader = cluster.leader().await;
     let others = followers(&cluster, leader);
     let mut watching = Vec::new();
     for &by in &others {
-        watching.push(Watching::begin(&cluster, by).await);
+        watching.push(Watcher::open(&cluster, by).await);
     }
     let mut expected = Vec::new();
     for n in 0..30 {
@@ -166,20 +166,20 @@ async fn follower_watches_deliver_exactly_once_across_leader_crash() {
         expected.push((format!("PUT k={n}"), revision));
         if n == 20 {
             cluster.restart(leader).await.unwrap();
-            watching.push(Watching::begin(&cluster, leader).await);
+            watching.push(Watcher::open(&cluster, leader).await);
         }
     }
     let last = expected.last().unwrap().1;
     for mut watching in watching {
-        assert_eq!(watching.up_to(last).await, expected);
+        assert_eq!(watching.events_through(last).await, expected);
     }
 }
 
 async fn grant(cluster: &Cluster, member: usize, ttl: i64) -> i64 {
-    let answer = lease(cluster, member).lease_grant(pb::LeaseGrantRequest { ttl, id: 0 }).await.unwrap().into_inner();
-    let leased = pb::PutRequest { lease: answer.id, ..put("leased", "v") };
+    let response = lease(cluster, member).lease_grant(pb::LeaseGrantRequest { ttl, id: 0 }).await.unwrap().into_inner();
+    let leased = pb::PutRequest { lease: response.id, ..put("leased", "v") };
     kv(cluster, member).put(leased).await.unwrap();
-    answer.id
+    response.id
 }
 
 async fn renew(cluster: &Cluster, member: usize, id: i64) -> i64 {
@@ -189,14 +189,14 @@ async fn renew(cluster: &Cluster, member: usize, id: i64) -> i64 {
     stream.next().await.expect("an answer").expect("no error").ttl
 }
 
-async fn remaining(cluster: &Cluster, member: usize, id: i64) -> i64 {
+async fn remaining_ttl(cluster: &Cluster, member: usize, id: i64) -> i64 {
     let request = pb::LeaseTimeToLiveRequest { id, keys: false };
     lease(cluster, member).lease_time_to_live(request).await.unwrap().into_inner().ttl
 }
 
 #[tokio::test]
 async fn resumed_leader_does_not_expire_lease_renewed_by_successor() {
-    let mut cluster = steady().await;
+    let mut cluster = start_stable_cluster().await;
     let asleep = cluster.leader().await;
     let others = followers(&cluster, asleep);
     let id = grant(&cluster, others[0], 60).await;
@@ -219,7 +219,7 @@ async fn resumed_leader_does_not_expire_lease_renewed_by_successor() {
     write(&cluster, asleep, "k", "v").await;
     cluster.await_same_state().await;
     for at in 0..3 {
-        assert!(remaining(&cluster, at, id).await > 0, "at {at}");
+        assert!(remaining_ttl(&cluster, at, id).await > 0, "at {at}");
         assert_eq!(read(&cluster, at, "leased", false).await.unwrap().as_deref(), Some("v"));
     }
     assert_eq!(renew(&cluster, asleep, id).await, 60);
@@ -229,7 +229,7 @@ async fn resumed_leader_does_not_expire_lease_renewed_by_successor() {
 /// responses.
 #[tokio::test]
 async fn pipelined_keepalives_get_responses_in_order() {
-    let cluster = steady().await;
+    let cluster = start_stable_cluster().await;
     let leader = cluster.leader().await;
     let id = grant(&cluster, leader, 60).await;
     let mut client = lease(&cluster, leader);
@@ -240,8 +240,8 @@ async fn pipelined_keepalives_get_responses_in_order() {
             stream.send(pb::LeaseKeepAliveRequest { id }).await;
         }
         for expected in asked() {
-            let answer = stream.next().await.expect("an answer").expect("no error");
-            assert_eq!((answer.id, answer.ttl), expected);
+            let response = stream.next().await.expect("an answer").expect("no error");
+            assert_eq!((response.id, response.ttl), expected);
         }
     }
 }
@@ -274,15 +274,15 @@ async fn resumed_leader_does_not_renew_lease_expired_by_successor() {
     cluster.resume(asleep);
     for mut stream in streams {
         // The request may fail if the member does not know the new leader yet.
-        if let Some(Ok(answer)) = stream.next().await {
-            assert_eq!(answer.ttl, 0);
+        if let Some(Ok(response)) = stream.next().await {
+            assert_eq!(response.ttl, 0);
         }
     }
 }
 
 /// Transfers leadership away from `old` while dropping all messages to it. `old` then considers
 /// itself the leader for one more election timeout, which should be long. Returns the new leader.
-async fn hand_over_unheard(cluster: &Cluster, old: usize) -> usize {
+async fn replace_leader_unnoticed(cluster: &Cluster, old: usize) -> usize {
     let others = followers(cluster, old);
     for &other in &others {
         cluster.cut(other, old);
@@ -296,25 +296,25 @@ async fn hand_over_unheard(cluster: &Cluster, old: usize) -> usize {
     new
 }
 
-async fn until_noticed(cluster: &Cluster, old: usize) {
+async fn wait_for_step_down(cluster: &Cluster, old: usize) {
     let node = cluster.member(old).server().node();
     until("it has noticed", || async { node.leadership().leader != Some(cluster.member(old).id()) }).await;
 }
 
 #[tokio::test]
 async fn stale_leader_does_not_expire_lease_renewed_by_successor() {
-    let cluster = steady().await;
+    let cluster = start_stable_cluster().await;
     let old = cluster.leader().await;
     let id = grant(&cluster, old, 60).await;
-    let new = hand_over_unheard(&cluster, old).await;
+    let new = replace_leader_unnoticed(&cluster, old).await;
     assert_eq!(renew(&cluster, new, id).await, 60);
     cluster.skew(old, Duration::from_secs(1000));
-    until_noticed(&cluster, old).await;
+    wait_for_step_down(&cluster, old).await;
     cluster.heal();
     write(&cluster, old, "k", "v").await;
     cluster.await_same_state().await;
     for at in 0..3 {
-        assert!(remaining(&cluster, at, id).await > 0, "at {at}");
+        assert!(remaining_ttl(&cluster, at, id).await > 0, "at {at}");
     }
 }
 
@@ -325,7 +325,7 @@ async fn stale_leader_does_not_report_renewed_lease_as_expired() {
     let cluster = Cluster::builder().timing(20, 1000).start().await.unwrap();
     let old = cluster.leader().await;
     let id = grant(&cluster, old, 60).await;
-    let new = hand_over_unheard(&cluster, old).await;
+    let new = replace_leader_unnoticed(&cluster, old).await;
     assert_eq!(renew(&cluster, new, id).await, 60);
     cluster.skew(old, Duration::from_secs(1000));
     let mut client = lease(&cluster, old);
@@ -334,21 +334,21 @@ async fn stale_leader_does_not_report_renewed_lease_as_expired() {
         stream.send(pb::LeaseKeepAliveRequest { id }).await;
         stream.next().await.expect("an answer")
     });
-    until_noticed(&cluster, old).await;
+    wait_for_step_down(&cluster, old).await;
     cluster.heal();
     // The request may fail for lack of a leader, but a successful response must be correct.
-    if let Ok(answer) = asked.await.unwrap() {
-        assert_eq!(answer.ttl, 60);
+    if let Ok(response) = asked.await.unwrap() {
+        assert_eq!(response.ttl, 60);
     }
     assert_eq!(renew(&cluster, old, id).await, 60);
 }
 
 #[tokio::test]
 async fn stale_leader_serves_no_stale_read() {
-    let cluster = steady().await;
+    let cluster = start_stable_cluster().await;
     let old = cluster.leader().await;
     write(&cluster, old, "k", "old").await;
-    let new = hand_over_unheard(&cluster, old).await;
+    let new = replace_leader_unnoticed(&cluster, old).await;
     write(&cluster, new, "k", "new").await;
     let asked: Vec<_> = (0..5)
         .map(|n| {
@@ -359,29 +359,29 @@ async fn stale_leader_serves_no_stale_read() {
             })
         })
         .collect();
-    until_noticed(&cluster, old).await;
+    wait_for_step_down(&cluster, old).await;
     cluster.heal();
-    for answer in asked {
-        if let Ok(answer) = answer.await.unwrap() {
-            assert_eq!(text(answer.into_inner().kvs[0].value()), "new");
+    for response in asked {
+        if let Ok(response) = response.await.unwrap() {
+            assert_eq!(text(response.into_inner().kvs[0].value()), "new");
         }
     }
 }
 
 #[tokio::test]
 async fn new_leader_restarts_lease_ttl_then_expires_it() {
-    let mut cluster = steady().await;
+    let mut cluster = start_stable_cluster().await;
     let old = cluster.leader().await;
     let id = grant(&cluster, old, 1000).await;
     cluster.skew(old, Duration::from_secs(900));
-    if remaining(&cluster, old, id).await >= 200 {
+    if remaining_ttl(&cluster, old, id).await >= 200 {
         // Leadership has already changed, and the new leader has restarted the TTL.
         assert_ne!(cluster.leader().await, old);
     }
     cluster.kill(old).await;
     let new = cluster.leader().await;
     let by = followers(&cluster, old).into_iter().find(|&member| member != new).unwrap();
-    until("the new leader has the lease", || async { remaining(&cluster, by, id).await > 200 }).await;
+    until("the new leader has the lease", || async { remaining_ttl(&cluster, by, id).await > 200 }).await;
     let term = cluster.member(new).server().node().leadership().term;
     cluster.skew(new, Duration::from_secs(2000));
     until("the lease ends", || async {
@@ -394,7 +394,7 @@ async fn new_leader_restarts_lease_ttl_then_expires_it() {
         read(&cluster, by, "leased", false).await.unwrap().is_none()
     })
     .await;
-    assert_eq!(remaining(&cluster, by, id).await, -1);
+    assert_eq!(remaining_ttl(&cluster, by, id).await, -1);
     assert_eq!(renew(&cluster, by, id).await, 0);
     cluster.restart(old).await.unwrap();
     assert_eq!(read(&cluster, old, "leased", false).await.unwrap(), None);
@@ -403,7 +403,7 @@ async fn new_leader_restarts_lease_ttl_then_expires_it() {
 
 #[tokio::test]
 async fn minority_serves_only_serializable_requests() {
-    let cluster = steady().await;
+    let cluster = start_stable_cluster().await;
     let old = cluster.leader().await;
     let others = followers(&cluster, old);
     write(&cluster, old, "k", "old").await;
@@ -430,16 +430,16 @@ async fn minority_serves_only_serializable_requests() {
         assert_eq!(list.unwrap().into_inner().members.len(), 3);
     };
     let ((reads, writes, lists, adds), ()) = tokio::join!(refused_all, served);
-    let timed_out = refused(Code::Unavailable, TIMED_OUT);
+    let timed_out = grpc_error(Code::Unavailable, TIMED_OUT);
     // A linearizable read needs a quorum, so it must fail even if it precedes the new leader's
     // write.
-    if let Ok(answer) = &reads {
-        panic!("cut off, the old leader answered a linearizable read: {answer:?}");
+    if let Ok(response) = &reads {
+        panic!("cut off, the old leader answered a linearizable read: {response:?}");
     }
-    assert_eq!(refusal(reads), timed_out);
-    assert_eq!(refusal(writes), timed_out);
-    assert_eq!(refusal(lists), timed_out);
-    assert_eq!(refusal(adds).0, Code::Unavailable);
+    assert_eq!(error_of(reads), timed_out);
+    assert_eq!(error_of(writes), timed_out);
+    assert_eq!(error_of(lists), timed_out);
+    assert_eq!(error_of(adds).0, Code::Unavailable);
     cluster.heal();
     assert_eq!(read(&cluster, old, "k", false).await.unwrap().as_deref(), Some("new"));
     // The timed-out write may or may not have been applied, but all members must agree.
@@ -452,7 +452,7 @@ async fn minority_serves_only_serializable_requests() {
 
 #[tokio::test]
 async fn linearizable_reads_see_all_acknowledged_writes() {
-    let mut cluster = steady().await;
+    let mut cluster = start_stable_cluster().await;
     for (round, asleep, cut_off) in [(0, true, true), (1, false, true), (2, true, false)] {
         let old = cluster.leader().await;
         let others = followers(&cluster, old);
@@ -487,9 +487,9 @@ async fn linearizable_reads_see_all_acknowledged_writes() {
             until("it has noticed", || async { node.leadership().leader.is_none() }).await;
             cluster.heal();
         }
-        for answer in asked {
-            if let Ok(answer) = answer.await.unwrap() {
-                assert_eq!(text(answer.into_inner().kvs[0].value()), newest);
+        for response in asked {
+            if let Ok(response) = response.await.unwrap() {
+                assert_eq!(text(response.into_inner().kvs[0].value()), newest);
             }
         }
     }
@@ -515,7 +515,7 @@ async fn member_with_inbound_partition_triggers_no_election() {
     cluster.heal();
     cluster.await_same_state().await;
     assert_eq!(read(&cluster, deaf, "k", false).await.unwrap().as_deref(), Some("9"));
-    assert_eq!(cluster.member(leader).server().node().leadership().term, term, "nobody was elected");
+    assert_eq!(cluster.member(leader).server().node().leadership().term, term, "no election took place");
 }
 
 /// Followers may have persisted an entry that the leader lost in the crash. If the leader resumed
@@ -525,8 +525,8 @@ async fn member_with_inbound_partition_triggers_no_election() {
 async fn crashed_leader_leads_again_only_in_a_new_term() {
     let mut cluster = Cluster::start(3).await.unwrap();
     let term = async |cluster: &Cluster, member: usize| {
-        let answer = kv(cluster, member).put(put("k", "v")).await.expect("a put").into_inner();
-        answer.header.expect("a header").raft_term
+        let response = kv(cluster, member).put(put("k", "v")).await.expect("a put").into_inner();
+        response.header.expect("a header").raft_term
     };
     let leader = cluster.leader().await;
     let before = term(&cluster, leader).await;
@@ -547,14 +547,14 @@ async fn slow_txn_causes_no_election_and_blocks_no_reads() {
     write(&cluster, 0, "a", "1").await;
     for round in 0..test_size(50, 150) {
         let keys = (0..2_000).map(|n| put_op(&format!("k{round:03}{n:04}"), "v"));
-        kv(&cluster, 0).txn(then(keys.collect())).await.expect("many puts");
+        kv(&cluster, 0).txn(unconditional_txn(keys.collect())).await.expect("many puts");
     }
     cluster.await_same_state().await;
     let leader = cluster.leader().await;
     let status = |member: usize| cluster.member(member).server().node().status();
     let (term, applied) = (status(leader).term, status(leader).applied_index);
 
-    let txn = then(vec![delete_op("k", "l"), put_op("a", "2")]);
+    let txn = unconditional_txn(vec![delete_op("k", "l"), put_op("a", "2")]);
     // The request may time out, which is irrelevant here.
     let long = tokio::spawn({
         let mut client = kv(&cluster, leader);
@@ -574,6 +574,6 @@ async fn slow_txn_causes_no_election_and_blocks_no_reads() {
     assert!(reads > 2, "{reads}: it was no long work");
     long.await.unwrap();
     assert_eq!(read(&cluster, leader, "a", false).await.unwrap().as_deref(), Some("2"));
-    assert!(has_rested || status(leader).term == term, "nobody was elected");
+    assert!(has_rested || status(leader).term == term, "no election took place");
     cluster.shutdown().await;
 }

@@ -28,12 +28,12 @@ fn peer_url(cluster: &Cluster, member: usize) -> String {
 }
 
 /// An unauthenticated peer client that claims to be member `from` when calling member `to`.
-struct Stranger {
+struct SpoofedPeer {
     client: PeerClient<Channel>,
     envelope: Option<peer::Envelope>,
 }
 
-impl Stranger {
+impl SpoofedPeer {
     async fn connect(cluster: &Cluster, from: u64, to: usize) -> Self {
         let cluster_id = cluster.member(to).server().node().status().cluster_id;
         let envelope = peer::Envelope { cluster_id, from, to: cluster.member(to).id(), group: 0, secret: 0 };
@@ -42,7 +42,7 @@ impl Stranger {
     }
 }
 
-fn grant_for_ever() -> bytes::Bytes {
+fn endless_lease_grant() -> bytes::Bytes {
     let mut payload = bytes::BytesMut::new();
     kelson::internal::persist::raft_types::Proposal::begin(77, &mut payload);
     Command::begin_batch(&mut payload);
@@ -54,7 +54,7 @@ fn grant_for_ever() -> bytes::Bytes {
 /// term far enough to prevent elections, remove a member or leak all data.
 #[tokio::test]
 async fn spoofed_peer_requests_are_rejected() {
-    let cluster = steady().await;
+    let cluster = start_stable_cluster().await;
     write(&cluster, 0, "k", "before").await;
     let leader = cluster.leader().await;
     let node = cluster.member(leader).server().node();
@@ -62,12 +62,12 @@ async fn spoofed_peer_requests_are_rejected() {
     let follower = followers(&cluster, leader)[0];
     let ids = [cluster.member(leader).id(), cluster.member(follower).id(), 99];
     for (to, from) in [(leader, ids[1]), (follower, ids[0]), (leader, ids[2]), (follower, ids[2])] {
-        let Stranger { mut client, envelope } = Stranger::connect(&cluster, from, to).await;
+        let SpoofedPeer { mut client, envelope } = SpoofedPeer::connect(&cluster, from, to).await;
         for term in [term, term + 1, term + 1_000_000, u64::MAX / 2] {
             let ballot = peer::Ballot { term, member_id: from, committed: true };
             let vote = Some(ballot);
             let id = |index| Some(peer::LogId { term, index });
-            let entries = vec![peer::Entry { term, index: last + 1, kind: 1, payload: grant_for_ever() }];
+            let entries = vec![peer::Entry { term, index: last + 1, kind: 1, payload: endless_lease_grant() }];
             let previous = Some(peer::LogId { term: node.status().term, index: last });
             let append = peer::AppendRequest {
                 envelope,
@@ -103,7 +103,7 @@ async fn spoofed_peer_requests_are_rejected() {
                 client.fetch(peer::FetchRequest { envelope, ..Default::default() }).await.map(drop),
                 client.records(peer::RecordsRequest { envelope, ..Default::default() }).await.map(drop),
                 client.barrier(peer::BarrierRequest { envelope }).await.map(drop),
-                client.propose(peer::ProposeRequest { envelope, proposal: grant_for_ever() }).await.map(drop),
+                client.propose(peer::ProposeRequest { envelope, proposal: endless_lease_grant() }).await.map(drop),
                 client
                     .change(peer::ChangeRequest {
                         envelope,
@@ -127,8 +127,8 @@ async fn spoofed_peer_requests_are_rejected() {
 /// Members multiplex many requests over one stream.
 #[tokio::test]
 async fn multiplexed_requests_are_authenticated_individually() {
-    let cluster = steady().await;
-    let Stranger { mut client, envelope } = Stranger::connect(&cluster, cluster.member(1).id(), 0).await;
+    let cluster = start_stable_cluster().await;
+    let SpoofedPeer { mut client, envelope } = SpoofedPeer::connect(&cluster, cluster.member(1).id(), 0).await;
     let question = |number, method: &str, shown| {
         let message = peer::ConfirmRequest { envelope, shown, ..Default::default() }.encode_to_vec().into();
         peer::Question { number, method: method.to_owned(), message }
@@ -148,8 +148,8 @@ async fn multiplexed_requests_are_authenticated_individually() {
 /// gigabytes of memory and block the Raft thread for a second.
 #[tokio::test]
 async fn unauthenticated_messages_are_not_decoded() {
-    let cluster = steady().await;
-    let Stranger { envelope, .. } = Stranger::connect(&cluster, cluster.member(1).id(), 0).await;
+    let cluster = start_stable_cluster().await;
+    let SpoofedPeer { envelope, .. } = SpoofedPeer::connect(&cluster, cluster.member(1).id(), 0).await;
     let endpoint = Endpoint::from_shared(peer_url(&cluster, 0)).expect("a URL");
     let mut client = tonic::client::Grpc::new(endpoint.connect().await.expect("it listens"));
     for method in ["Append", "Propose"] {
@@ -168,18 +168,18 @@ async fn unauthenticated_messages_are_not_decoded() {
 /// removed, so its own reply would keep it running forever.
 #[tokio::test]
 async fn member_rejects_requests_claiming_its_own_id() {
-    let cluster = steady().await;
+    let cluster = start_stable_cluster().await;
     let id = cluster.member(0).id();
-    let Stranger { mut client, envelope } = Stranger::connect(&cluster, id, 0).await;
+    let SpoofedPeer { mut client, envelope } = SpoofedPeer::connect(&cluster, id, 0).await;
     let request = peer::ConfirmRequest { envelope, ..peer::ConfirmRequest::default() };
-    let refusal = client.confirm(request).await.expect_err("it is somebody else");
+    let refusal = client.confirm(request).await.expect_err("it is another member");
     assert_eq!(refusal.code(), Code::Unauthenticated);
     assert!(cluster.member(0).server().node().peers().get(id).is_none());
 }
 
 /// Responds to every HTTP/2 request with `status` and counts the requests, until the future is
 /// dropped.
-async fn answer_all(listener: TcpListener, status: StatusCode, asked: Arc<AtomicUsize>) {
+async fn respond_to_all(listener: TcpListener, status: StatusCode, asked: Arc<AtomicUsize>) {
     let mut connections = JoinSet::new();
     loop {
         let (stream, _) = listener.accept().await.expect("connections come");
@@ -187,8 +187,8 @@ async fn answer_all(listener: TcpListener, status: StatusCode, asked: Arc<Atomic
         connections.spawn(async move {
             let Ok(mut connection) = h2::server::handshake(stream).await else { return };
             while let Some(Ok((_, mut respond))) = connection.accept().await {
-                let answer = Response::builder().status(status).body(()).expect("a status");
-                if respond.send_response(answer, true).is_ok() {
+                let response = Response::builder().status(status).body(()).expect("a status");
+                if respond.send_response(response, true).is_ok() {
                     asked.fetch_add(1, Ordering::SeqCst);
                 }
             }
@@ -197,7 +197,7 @@ async fn answer_all(listener: TcpListener, status: StatusCode, asked: Arc<Atomic
 }
 
 /// Binds the peer address of a stopped member.
-fn in_place_of(url: &str) -> TcpListener {
+fn bind_peer_address(url: &str) -> TcpListener {
     let address: std::net::SocketAddr = url.strip_prefix("http://").expect("no TLS").parse().expect("an address");
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
     socket.set_reuse_address(true).unwrap();
@@ -212,13 +212,13 @@ fn in_place_of(url: &str) -> TcpListener {
 #[tokio::test]
 async fn unrelated_server_at_dead_members_address_stops_no_member() {
     for status in [StatusCode::FORBIDDEN, StatusCode::NOT_FOUND, StatusCode::OK] {
-        let mut cluster = steady().await;
+        let mut cluster = start_stable_cluster().await;
         let dead = cluster.leader().await;
         let others = followers(&cluster, dead);
         let url = peer_url(&cluster, dead);
         cluster.kill(dead).await;
         let asked = Arc::new(AtomicUsize::new(0));
-        let stranger = tokio::spawn(answer_all(in_place_of(&url), status, asked.clone()));
+        let impostor = tokio::spawn(respond_to_all(bind_peer_address(&url), status, asked.clone()));
         let lives_on = async {
             let leader = cluster.leader_among(&others).await;
             write(&cluster, leader, "k", "v").await;
@@ -226,15 +226,15 @@ async fn unrelated_server_at_dead_members_address_stops_no_member() {
             until("they have asked there", || async { asked.load(Ordering::SeqCst) > before + 10 }).await;
             write(&cluster, others[0], "k", "w").await;
         };
-        not_failed(&cluster, lives_on).await;
-        stranger.abort();
-        drop(stranger.await);
+        assert_no_member_fails(&cluster, lives_on).await;
+        impostor.abort();
+        drop(impostor.await);
         cluster.restart(dead).await.unwrap();
         cluster.await_same_state().await;
     }
 }
 
-async fn not_failed(cluster: &Cluster, work: impl Future<Output = ()>) {
+async fn assert_no_member_fails(cluster: &Cluster, work: impl Future<Output = ()>) {
     tokio::select! {
         reason = cluster.failed() => panic!("{reason}"),
         () = work => {}

@@ -21,7 +21,7 @@ async fn purge(cluster: &Cluster, behind: usize) {
     }
 }
 
-async fn writes(cluster: &Cluster, by: usize) -> i64 {
+async fn write_keys(cluster: &Cluster, by: usize) -> i64 {
     let mut revision = 0;
     for n in 0..WRITES {
         revision = write(cluster, by, &format!("k{}", n % 7), &n.to_string()).await;
@@ -35,17 +35,17 @@ async fn restarted_member_catches_up_from_snapshot() {
     let leader = cluster.leader().await;
     let [dead, other] = followers(&cluster, leader)[..] else { panic!("three members") };
     let id = grant(&cluster, other, 1000).await;
-    let mut watching = Watching::begin(&cluster, other).await;
+    let mut watching = Watcher::open(&cluster, other).await;
     cluster.kill(dead).await;
-    let revision = writes(&cluster, other).await;
+    let revision = write_keys(&cluster, other).await;
     purge(&cluster, dead).await;
     cluster.restart(dead).await.unwrap();
     assert_eq!(cluster.await_same_state().await.revision, revision);
     assert!(log_entries(&cluster, dead) < WRITES as u64, "it was not sent the log");
-    let expected = watching.up_to(revision).await;
+    let expected = watching.events_through(revision).await;
     assert_eq!(expected.len(), WRITES + 1);
-    assert_eq!(Watching::begin(&cluster, dead).await.up_to(revision).await, expected);
-    assert!(remaining(&cluster, dead, id).await > 0);
+    assert_eq!(Watcher::open(&cluster, dead).await.events_through(revision).await, expected);
+    assert!(remaining_ttl(&cluster, dead, id).await > 0);
     // Restart again, this time from the snapshot plus the entries after it.
     let revision = write(&cluster, dead, "more", "v").await;
     cluster.restart(dead).await.unwrap();
@@ -58,16 +58,16 @@ async fn watches_continue_across_snapshot_install() {
     let leader = cluster.leader().await;
     let [behind, other] = followers(&cluster, leader)[..] else { panic!("three members") };
     let before = write(&cluster, behind, "k", "before").await;
-    let mut watching = Watching::begin(&cluster, behind).await;
-    assert_eq!(watching.up_to(before).await.len(), 1);
+    let mut watching = Watcher::open(&cluster, behind).await;
+    assert_eq!(watching.events_through(before).await.len(), 1);
     cluster.partition(&[&[behind], &[leader, other]]);
-    let revision = writes(&cluster, leader).await;
+    let revision = write_keys(&cluster, leader).await;
     purge(&cluster, behind).await;
     cluster.heal();
-    let events = watching.up_to(revision).await;
+    let events = watching.events_through(revision).await;
     assert_eq!(events.len(), WRITES);
     let last = write(&cluster, behind, "k", "after").await;
-    assert_eq!(watching.up_to(last).await, [("PUT k=after".to_owned(), last)]);
+    assert_eq!(watching.events_through(last).await, [("PUT k=after".to_owned(), last)]);
     cluster.await_same_state().await;
     assert!(log_entries(&cluster, behind) < WRITES as u64, "it was not sent the log");
 }

@@ -8,9 +8,9 @@ use std::process::Command;
 use test_support::member::{Member, initial_cluster, start_all};
 use test_support::wait::until;
 
-use super::{healing, waits_for, wipe, write_key};
+use super::{self_healing_members, wait_for_reason, wipe, write_key};
 use crate::helpers::KELSON;
-use crate::helpers::clients::{Connect, assert_same};
+use crate::helpers::clients::{Connect, assert_replicated};
 use crate::helpers::processes::start_three;
 
 /// Returns the checksum of every file below `dir`.
@@ -46,7 +46,7 @@ fn restore(member: &Member, cluster: &str, file: &Path) {
 /// Starts `member`, which must exit without serving or quarantining anything. Returns its log.
 async fn assert_exits(member: &mut Member) -> String {
     member.restart();
-    let (code, log) = member.ended().await;
+    let (code, log) = member.wait_for_exit().await;
     assert!(code == Some(1) && !log.contains("ready to serve") && !log.contains("quarantined"), "{code:?}: {log}");
     log
 }
@@ -94,13 +94,13 @@ async fn volume_that_returns_to_a_second_bootstrap_is_left_unchanged() {
 
     members[..2].iter_mut().for_each(mount);
     start_all(&mut members).await;
-    assert_same(&members, &keys).await;
+    assert_replicated(&members, &keys).await;
 }
 
 #[tokio::test]
 async fn partial_restore_is_detected_after_a_member_has_healed() {
     let root = tempfile::tempdir().unwrap();
-    let mut members = healing(root.path(), &["a", "b", "c"]);
+    let mut members = self_healing_members(root.path(), &["a", "b", "c"]);
     start_all(&mut members).await;
     wipe(&mut members[2]);
     members[2].restart();
@@ -128,7 +128,7 @@ async fn partial_restore_is_detected_after_a_member_has_healed() {
 #[tokio::test]
 async fn force_new_cluster_starts_a_history_once_even_if_the_disk_is_replaced() {
     let root = tempfile::tempdir().unwrap();
-    let mut members = super::certified(root.path(), &["a", "b", "c"]);
+    let mut members = super::members_with_certificates(root.path(), &["a", "b", "c"]);
     start_all(&mut members).await;
     let keys = write_key(&members[0]).await;
     members.iter_mut().for_each(Member::kill);
@@ -141,7 +141,7 @@ async fn force_new_cluster_starts_a_history_once_even_if_the_disk_is_replaced() 
     // Corruption does not make another history's data disposable.
     fs::write(members[1].data.join("member/version"), "corrupt").unwrap();
     members[1].restart();
-    waits_for(&members[1], "which no running member confirms").await;
+    wait_for_reason(&members[1], "which no running member confirms").await;
     super::run_suggested_command(&members[1]).await;
     members[1].ready().await;
     fs::remove_dir_all(&members[2].data).unwrap();
@@ -159,13 +159,13 @@ async fn force_new_cluster_starts_a_history_once_even_if_the_disk_is_replaced() 
         member.ready().await;
         assert_eq!(history_of(member), forced);
     }
-    assert_same(&members, &keys).await;
+    assert_replicated(&members, &keys).await;
 }
 
 #[tokio::test]
 async fn force_new_cluster_starts_a_history_on_a_single_member_but_does_not_split_a_restore() {
     let root = tempfile::tempdir().unwrap();
-    let mut members = healing(root.path(), &["a", "b"]);
+    let mut members = self_healing_members(root.path(), &["a", "b"]);
     start_all(&mut members[..1]).await;
     let (first, keys) = (history_of(&members[0]), write_key(&members[0]).await);
     members[0].kill();
@@ -182,7 +182,7 @@ async fn force_new_cluster_starts_a_history_on_a_single_member_but_does_not_spli
     members[1].start(&cluster, "new");
     members[0].ready().await;
     members[1].ready().await;
-    assert_same(&members, &keys).await;
+    assert_replicated(&members, &keys).await;
 }
 
 /// The check at startup finds no running peer.
@@ -191,7 +191,7 @@ async fn empty_member_that_starts_before_its_cluster_does_not_vote() {
     let root = tempfile::tempdir().unwrap();
     let mut members = start_three(root.path()).await;
     let keys = write_key(&members[0]).await;
-    assert_same(&members, &keys).await;
+    assert_replicated(&members, &keys).await;
     for member in &mut members {
         member.stop().await;
     }
@@ -199,10 +199,10 @@ async fn empty_member_that_starts_before_its_cluster_does_not_vote() {
     members[2].restart();
     until("the member listens", async || members[2].log().contains("serving peer traffic")).await;
     members[..2].iter_mut().for_each(Member::restart);
-    let (code, log) = members[2].ended().await;
+    let (code, log) = members[2].wait_for_exit().await;
     assert!(code == Some(1) && log.contains("started without data"), "{log}");
     for member in &mut members[..2] {
         member.ready().await;
     }
-    assert_same(&members[..2], &keys).await;
+    assert_replicated(&members[..2], &keys).await;
 }

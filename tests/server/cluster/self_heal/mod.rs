@@ -16,17 +16,17 @@ use test_support::member::{Member, initial_cluster, start_all};
 use test_support::wait::until;
 
 use crate::helpers::KELSON;
-use crate::helpers::clients::{Connect, assert_same};
+use crate::helpers::clients::{Connect, assert_replicated};
 
 const WAITING: &str = "waiting to join the cluster";
 const BOOTSTRAPPING: &str = "bootstrapping a new cluster";
 
-fn healing(root: &Path, names: &[&str]) -> Vec<Member> {
+fn self_healing_members(root: &Path, names: &[&str]) -> Vec<Member> {
     names.iter().map(|name| Member::new(KELSON, root, name).with_flags(&["--self-heal"])).collect()
 }
 
-/// Like [`healing`], with a peer certificate named "peer" from the CA in `ca.crt`.
-fn certified(root: &Path, names: &[&str]) -> Vec<Member> {
+/// Like [`self_healing_members`], with a peer certificate named "peer" from the CA in `ca.crt`.
+fn members_with_certificates(root: &Path, names: &[&str]) -> Vec<Member> {
     let (authority, ca) = (Authority::new("peers"), root.join("ca.crt"));
     std::fs::write(&ca, authority.pem()).unwrap();
     let (cert, key) = authority.issue("peer", &["127.0.0.1"]).write(root, "peer");
@@ -67,7 +67,7 @@ fn wipe(member: &mut Member) {
 }
 
 /// Waits until the member's client port reports that it is waiting because of `reason`.
-async fn waits_for(member: &Member, reason: &str) {
+async fn wait_for_reason(member: &Member, reason: &str) {
     until(reason, async || {
         let status = member.client().status(0).await;
         status.is_err_and(|error| error.message().starts_with(WAITING) && error.message().contains(reason))
@@ -78,7 +78,7 @@ async fn waits_for(member: &Member, reason: &str) {
 #[tokio::test]
 async fn wiped_and_corrupt_members_return_under_new_ids_but_a_removed_one_does_not() {
     let root = tempfile::tempdir().unwrap();
-    let mut members = healing(root.path(), &["a", "b", "c"]);
+    let mut members = self_healing_members(root.path(), &["a", "b", "c"]);
     start_all(&mut members).await;
     let keys = write_key(&members[0]).await;
     let old_ids = [id_of(&members[0]).await, id_of(&members[1]).await];
@@ -100,7 +100,7 @@ async fn wiped_and_corrupt_members_return_under_new_ids_but_a_removed_one_does_n
     assert_eq!(std::fs::read(wal.join("damaged-1").join(segments[0].file_name().unwrap())).unwrap(), [0xa5; 8192]);
     let listed = members[2].client().members().await.unwrap();
     assert!(listed.len() == 3 && listed.iter().all(|member| !old_ids.contains(&member.id)), "{listed:?}");
-    assert_same(&members, &keys).await;
+    assert_replicated(&members, &keys).await;
 
     let id = id_of(&members[2]).await;
     until("the member is removed", async || {
@@ -108,7 +108,7 @@ async fn wiped_and_corrupt_members_return_under_new_ids_but_a_removed_one_does_n
         removed.err().is_none_or(|error| error.code() == tonic::Code::NotFound)
     })
     .await;
-    let (code, log) = members[2].ended().await;
+    let (code, log) = members[2].wait_for_exit().await;
     assert!(code == Some(0) && log.contains("does not readmit"), "{log}");
     assert!(members[2].data.join("member/identity").exists());
 }
@@ -116,11 +116,11 @@ async fn wiped_and_corrupt_members_return_under_new_ids_but_a_removed_one_does_n
 #[tokio::test]
 async fn two_empty_members_bootstrap_a_cluster_only_with_an_empty_third() {
     let root = tempfile::tempdir().unwrap();
-    let mut members = healing(root.path(), &["a", "b", "c"]);
+    let mut members = self_healing_members(root.path(), &["a", "b", "c"]);
     let cluster = initial_cluster(&members);
     members[0].start(&cluster, "new");
     members[1].start(&cluster, "new");
-    waits_for(&members[0], "b has no data; c is unreachable").await;
+    wait_for_reason(&members[0], "b has no data; c is unreachable").await;
     for (path, expected) in [("livez", 200), ("readyz", 503)] {
         assert_eq!(members[0].route.http(&format!("{}/{path}", members[0].client_url), &[], "").await.0, expected);
     }
@@ -134,11 +134,11 @@ async fn two_empty_members_bootstrap_a_cluster_only_with_an_empty_third() {
     members[2].kill();
     members[..2].iter_mut().for_each(wipe);
     members[..2].iter_mut().for_each(Member::restart);
-    waits_for(&members[0], "b has no data; c is unreachable").await;
+    wait_for_reason(&members[0], "b has no data; c is unreachable").await;
     // The third member's bootstrap record names the directories that were wiped.
     members[2].restart();
-    waits_for(&members[0], "b has no usable data").await;
-    waits_for(&members[1], "a has no usable data").await;
+    wait_for_reason(&members[0], "b has no usable data").await;
+    wait_for_reason(&members[1], "a has no usable data").await;
     for member in &members[..2] {
         let log = member.log();
         assert!(log.contains(WAITING) && !log.contains(BOOTSTRAPPING), "{log}");
@@ -147,9 +147,9 @@ async fn two_empty_members_bootstrap_a_cluster_only_with_an_empty_third() {
 }
 
 #[tokio::test]
-async fn wiped_sole_founder_rejoins_the_cluster_that_has_grown() {
+async fn wiped_bootstrap_member_rejoins_the_cluster_that_has_grown() {
     let root = tempfile::tempdir().unwrap();
-    let mut members = healing(root.path(), &["a", "b", "c"]);
+    let mut members = self_healing_members(root.path(), &["a", "b", "c"]);
     start_all(&mut members[..1]).await;
     let keys = write_key(&members[0]).await;
     let cluster = initial_cluster(&members[..1]);
@@ -175,13 +175,13 @@ async fn wiped_sole_founder_rejoins_the_cluster_that_has_grown() {
     members[0].restart();
     members[0].ready().await;
     assert!(!members[0].log().contains(BOOTSTRAPPING), "{}", members[0].log());
-    assert_same(&members, &keys).await;
+    assert_replicated(&members, &keys).await;
 }
 
 #[tokio::test]
 async fn certificates_admit_new_and_wiped_members_with_authentication_on_but_no_impostor() {
     let root = tempfile::tempdir().unwrap();
-    let mut members = certified(root.path(), &["a", "b", "c", "impostor"]);
+    let mut members = members_with_certificates(root.path(), &["a", "b", "c", "impostor"]);
     let mut impostor = members.pop().unwrap();
     start_all(&mut members[..1]).await;
     let auth = |member: &Member| AuthClient::new(member.route.channel(&member.client_url));
@@ -205,7 +205,7 @@ async fn certificates_admit_new_and_wiped_members_with_authentication_on_but_no_
     wipe(&mut members[2]);
     impostor.name.clone_from(&members[2].name);
     impostor.start(&cluster, "new");
-    waits_for(&impostor, &format!("member c ({old_id:x}) has the same name")).await;
+    wait_for_reason(&impostor, &format!("member c ({old_id:x}) has the same name")).await;
     impostor.kill();
 
     members[2].restart();

@@ -8,8 +8,8 @@ use test_support::member::{Member, start_all};
 use test_support::namespaces::can_mount;
 use test_support::wait::until;
 
-use super::{healing, id_of, run_suggested_command, waits_for, wipe, write_key};
-use crate::helpers::clients::assert_same;
+use super::{id_of, run_suggested_command, self_healing_members, wait_for_reason, wipe, write_key};
+use crate::helpers::clients::assert_replicated;
 
 /// A reserve that makes any disk count as full.
 const HUGE_RESERVE: (&str, &str) = ("KELSON_DISK_RESERVE_BYTES", "1000000000000000000");
@@ -27,7 +27,7 @@ fn mount(dir: &Path) {
 #[tokio::test]
 async fn member_waits_for_a_missing_volume_until_it_is_back_or_declared_lost() {
     let root = tempfile::tempdir().unwrap();
-    let (mut members, wal) = (healing(root.path(), &["a", "b", "c"]), root.path().join("wal"));
+    let (mut members, wal) = (self_healing_members(root.path(), &["a", "b", "c"]), root.path().join("wal"));
     members[1].environment.push(("ETCD_WAL_DIR", wal.display().to_string()));
     start_all(&mut members).await;
     let keys = write_key(&members[0]).await;
@@ -37,8 +37,8 @@ async fn member_waits_for_a_missing_volume_until_it_is_back_or_declared_lost() {
     unmount(&wal);
     unmount(&members[2].data);
     members[1..].iter_mut().for_each(Member::restart);
-    waits_for(&members[1], "files are missing").await;
-    waits_for(&members[2], "quorum").await;
+    wait_for_reason(&members[1], "files are missing").await;
+    wait_for_reason(&members[2], "quorum").await;
     mount(&members[2].data);
     members[2].ready().await;
     mount(&wal);
@@ -51,13 +51,13 @@ async fn member_waits_for_a_missing_volume_until_it_is_back_or_declared_lost() {
     // Left over from an earlier incident.
     fs::write(wal.join("volume-lost"), "").unwrap();
     members[1].restart();
-    waits_for(&members[1], "files are missing").await;
+    wait_for_reason(&members[1], "files are missing").await;
     assert_eq!(wal.read_dir().unwrap().count(), 0);
     run_suggested_command(&members[1]).await;
     members[1].ready().await;
     assert_ne!(id_of(&members[1]).await, ids[0]);
     assert!(!members[1].data.join("volume-lost").exists(), "the declaration is good for one repair");
-    assert_same(&members, &keys).await;
+    assert_replicated(&members, &keys).await;
 
     // That repair has left a quarantine, which encryption does not rewrite.
     const ENCRYPTED: &str = "everything on the disk has the current key";
@@ -80,7 +80,7 @@ async fn member_heals_on_an_empty_volume_but_not_into_a_bare_mount_point() {
         return;
     }
     let root = tempfile::tempdir().unwrap();
-    let mut members = healing(root.path(), &["a", "b", "c"]);
+    let mut members = self_healing_members(root.path(), &["a", "b", "c"]);
     let mount_point = members[2].data.display().to_string();
     let with_volume = |name: &str| {
         let volume = root.path().join(name).display().to_string();
@@ -93,7 +93,7 @@ async fn member_heals_on_an_empty_volume_but_not_into_a_bare_mount_point() {
     member.kill();
     member.mounts = None;
     member.restart();
-    waits_for(member, "a volume that is not mounted now; run mount").await;
+    wait_for_reason(member, "a volume that is not mounted now; run mount").await;
     for (volume, keeps_id) in [("first", true), ("second", false), ("first", false)] {
         member.kill();
         member.mounts = with_volume(volume);
@@ -101,19 +101,19 @@ async fn member_heals_on_an_empty_volume_but_not_into_a_bare_mount_point() {
         member.ready().await;
         assert_eq!(id_of(member).await == id, keeps_id, "{volume}");
     }
-    assert_same(&members, &keys).await;
+    assert_replicated(&members, &keys).await;
 }
 
 #[tokio::test]
 async fn member_without_space_fetches_no_second_copy_and_stops_no_writes() {
     let root = tempfile::tempdir().unwrap();
-    let mut members = healing(root.path(), &["a", "b", "c"]);
+    let mut members = self_healing_members(root.path(), &["a", "b", "c"]);
     start_all(&mut members).await;
     members[2].kill();
     fs::write(members[2].data.join("member/version"), "corrupt").unwrap();
     members[2].environment.push((HUGE_RESERVE.0, HUGE_RESERVE.1.to_owned()));
     members[2].restart();
-    waits_for(&members[2], "a second copy").await;
+    wait_for_reason(&members[2], "a second copy").await;
     assert!(!members[2].data.join("member/damaged-1").exists());
 
     wipe(&mut members[2]);
@@ -127,5 +127,5 @@ async fn member_without_space_fetches_no_second_copy_and_stops_no_writes() {
     members[2].environment.clear();
     members[2].restart();
     members[2].ready().await;
-    assert_same(&members, &keys).await;
+    assert_replicated(&members, &keys).await;
 }

@@ -43,7 +43,7 @@ impl Shell {
         if output.status.success() { Ok(stdout) } else { Err(stdout + &stderr) }
     }
 
-    fn rejects(&self, line: &str, part: &str) {
+    fn assert_rejects(&self, line: &str, part: &str) {
         let error = self.run(line).expect_err(line);
         assert!(error.contains(part), "{line:?}: {error}");
     }
@@ -78,7 +78,7 @@ fn mistaken_variables_are_rejected_with_the_cause() {
         ("ETCD_LISTEN_PEER_URLS=\"http://127.0.0.1:1\"", "leftover quote (\")"),
         ("ETCD_INITIAL_CLUSTER=\"default=http://localhost:2380\"", "leftover quote (\")"),
     ] {
-        shell.rejects(&format!("{variable} check-config"), part);
+        shell.assert_rejects(&format!("{variable} check-config"), part);
     }
 }
 
@@ -114,17 +114,20 @@ fn a_configuration_file_never_drops_a_protection() {
         "experimental-self-heal: maybe",
     ] {
         shell.write("f", content);
-        shell.rejects("check-config --config-file=f", "would be off");
+        shell.assert_rejects("check-config --config-file=f", "would be off");
     }
     for (content, character) in
         [("self-heal:\u{a0}true\nname: a", "U+00A0"), ("name: a\n\u{feff}self-heal: true", "U+FEFF")]
     {
         shell.write("f", content);
-        shell.rejects("check-config --config-file=f", character);
+        shell.assert_rejects("check-config --config-file=f", character);
     }
     shell.write("f", "self-heal: false\nunknown: 1");
-    shell.rejects("KELSON_ENCRYPTION_KEY_FILE=keys check-config --config-file=f", "set encryption-key-file in the");
-    shell.rejects("ETCD_CONFIG_FILE=f check-config --backup-dir=b", "set backup-dir in the file");
+    shell.assert_rejects(
+        "KELSON_ENCRYPTION_KEY_FILE=keys check-config --config-file=f",
+        "set encryption-key-file in the",
+    );
+    shell.assert_rejects("ETCD_CONFIG_FILE=f check-config --backup-dir=b", "set backup-dir in the file");
     shell.run("KELSON_SELF_HEAL=true ETCD_NAME=a check-config --config-file=f").unwrap();
 }
 
@@ -153,12 +156,12 @@ fn offline_commands_use_the_servers_key_variables() {
     let shell = Shell::new();
     shell.write("s.db", fs::read(format!("{FIXTURES}/etcd-3.7.3.snapshot")).unwrap());
     let restore = "snapshot restore s.db --data-dir=d";
-    shell.rejects(&format!("ETCD_ENCRYPTION_KEY_FILE=keys {restore}"), "use KELSON_ENCRYPTION_KEY_FILE");
-    shell.rejects(&format!("{restore}\r"), "carriage return");
-    shell.rejects("ETCDCTL_CACERT=ca\r snapshot save out.db --endpoints=unixs://socket", "carriage return");
-    shell.rejects("snapshot status s.db\r", "carriage return");
+    shell.assert_rejects(&format!("ETCD_ENCRYPTION_KEY_FILE=keys {restore}"), "use KELSON_ENCRYPTION_KEY_FILE");
+    shell.assert_rejects(&format!("{restore}\r"), "carriage return");
+    shell.assert_rejects("ETCDCTL_CACERT=ca\r snapshot save out.db --endpoints=unixs://socket", "carriage return");
+    shell.assert_rejects("snapshot status s.db\r", "carriage return");
     shell.run(&format!("KELSON_ENCRYPTION_KEY_FILE=keys {restore}")).unwrap();
-    shell.rejects("verify d", "is encrypted with key");
+    shell.assert_rejects("verify d", "is encrypted with key");
     shell.run("KELSON_ENCRYPTION_KEY_FILE=keys verify d").unwrap();
     shell.run("KELSON_ENCRYPTION_KEY_FILE=missing verify d --encryption-key-file=keys").unwrap();
 }
@@ -175,6 +178,6 @@ fn check_config_prints_derived_values_and_no_secrets() {
     for (name, value) in [("data-dir", "a.etcd"), ("snapshot-count", "10000"), ("self-heal", "false")] {
         assert!(json["settings"][name] == value && text.contains(&format!("--{name}={value}\n")), "{name}: {text}");
     }
-    shell.rejects("check-config -w json --heartbeat-interval=0", "\"valid\":false");
-    shell.rejects("check-config -w yaml", "expected simple or json");
+    shell.assert_rejects("check-config -w json --heartbeat-interval=0", "\"valid\":false");
+    shell.assert_rejects("check-config -w yaml", "expected simple or json");
 }

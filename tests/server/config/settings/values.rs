@@ -46,7 +46,7 @@ fn every_size_accepts_units() {
         check("audit-log-maxsize", &|config| config.audit_log.size_megabytes == bytes.div_ceil(1 << 20));
     }
     for text in ["1.5", "1,5G", "G", ".G", "1.2.3G", "-1G", "2i", "99999999999T"] {
-        Shell::new().rejects(&format!("check-config --memory-limit={text}"), "invalid value");
+        Shell::new().assert_rejects(&format!("check-config --memory-limit={text}"), "invalid value");
     }
 }
 
@@ -57,7 +57,7 @@ fn retention_without_a_unit_or_of_zero_keeps_all_backups() {
         assert!(config.backup.retention > Duration::from_hours(100 * 365 * 24));
         assert_eq!(config.unsafe_settings().len(), 1);
     }
-    Shell::new().rejects("check-config --backup-dir=b --backup-retention=0s", "keeps all backups");
+    Shell::new().assert_rejects("check-config --backup-dir=b --backup-retention=0s", "keeps all backups");
 }
 
 #[test]
@@ -96,9 +96,9 @@ fn deliberate_values_keep_their_meaning() {
 #[test]
 fn misplaced_backup_directory_is_reported() {
     let shell = Shell::new();
-    shell.rejects("check-config --backup-dir=~/b", "only a shell expands");
+    shell.assert_rejects("check-config --backup-dir=~/b", "only a shell expands");
     // Scripts read the settings of a member that starts anyway.
-    shell.rejects("check-config --print --backup-dir=~/b", "--data-dir=default.etcd\n");
+    shell.assert_rejects("check-config --print --backup-dir=~/b", "--data-dir=default.etcd\n");
     for (dir, is_inside) in [("./d/b", true), ("d/../b", false), ("db", false)] {
         let output = shell.run(&format!("check-config --data-dir=d --backup-dir={dir}")).unwrap();
         assert_eq!(output.contains("inside the data directory"), is_inside, "{dir}");
@@ -131,10 +131,10 @@ fn other_hidden_protections_stay_off_and_fail_the_check() {
     ] {
         assert_eq!(from_file(content).unsafe_settings().len(), 1);
         shell.write("f", content);
-        shell.rejects("check-config --config-file=f", "which leaves");
+        shell.assert_rejects("check-config --config-file=f", "which leaves");
     }
     assert_eq!(parse(&[], &[("ETCD_BACKUP_DIR".into(), "b".into())]).backup.dir, None);
-    shell.rejects("ETCD_BACKUP_DIRECTORY=b check-config", "leaves backups off");
+    shell.assert_rejects("ETCD_BACKUP_DIRECTORY=b check-config", "leaves backups off");
     assert!(shell.run("check-config --backup-dir=").unwrap().contains("leaves backups off"));
 }
 
@@ -164,6 +164,6 @@ fn variables_that_would_only_tune_a_protection_are_accepted() {
         assert!(shell.run(&format!("{name}=100 check-config")).unwrap().contains("unrecognized"), "{name}");
     }
     for name in ["ETCD_SELF_HEALING_ENABLED", "KELSON_BACKUP_S3_BUCKET"] {
-        shell.rejects(&format!("{name}=1 check-config"), "would be off");
+        shell.assert_rejects(&format!("{name}=1 check-config"), "would be off");
     }
 }

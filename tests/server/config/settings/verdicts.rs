@@ -51,7 +51,7 @@ async fn check_config_fails_where_a_start_does() {
         ("--discovery-token=t --discovery-endpoints=https://127.0.0.1:1 --discovery-cacert=none.crt", "none.crt"),
     ];
     for (index, (flags, part)) in cases.into_iter().enumerate() {
-        shell.rejects(&format!("{STORE} check-config {flags}"), part);
+        shell.assert_rejects(&format!("{STORE} check-config {flags}"), part);
         let flags: Vec<_> = flags.split(' ').map(str::to_owned).collect();
         let mut member = Member::new(KELSON, root, &format!("m{index}")).with_flags(&flags);
         let directory = root.to_owned();
@@ -59,11 +59,11 @@ async fn check_config_fails_where_a_start_does() {
             command.current_dir(&directory).envs(STORE.split(' ').filter_map(|pair| pair.split_once('=')));
         });
         member.start("", "");
-        assert_eq!(member.ended().await.0, Some(1), "{flags:?}");
+        assert_eq!(member.wait_for_exit().await.0, Some(1), "{flags:?}");
         assert!(member.log().lines().last().unwrap().contains(part), "{}", member.log());
     }
-    shell.rejects("check-config --backup-dir=keys", "is not a directory");
-    shell.rejects("check-config --listen-metrics-urls=http://0.0.0.0:2380", "the same port");
+    shell.assert_rejects("check-config --backup-dir=keys", "is not a directory");
+    shell.assert_rejects("check-config --listen-metrics-urls=http://0.0.0.0:2380", "the same port");
     shell.run("check-config --data-dir=encrypted --encryption-key-file=keys").unwrap();
     let peers = "--initial-cluster=default=http://localhost:2380,b=http://127.0.0.1:1";
     shell.run(&format!("check-config --data-dir=bad-state {peers}")).unwrap();
@@ -84,16 +84,16 @@ async fn members_restored_without_their_cluster_are_reported() {
         let data = data.display();
         let restore =
             format!("snapshot restore s.db --name={name} --initial-advertise-peer-urls={peer_url} --data-dir={data}");
-        shell.rejects(&format!("utl {restore}"), "couldn't find local name");
+        shell.assert_rejects(&format!("utl {restore}"), "couldn't find local name");
         let output = shell.output(&restore);
         assert!(output.status.success() && String::from_utf8_lossy(&output.stderr).contains("the only member"));
         member.restart();
         member.ready().await;
         let member = &*member;
         until("the warning", async || member.log().contains("although --initial-cluster lists others")).await;
-        shell.rejects(&format!("verify --endpoints={endpoints}"), "DIFFERENT: the endpoints belong to separate");
+        shell.assert_rejects(&format!("verify --endpoints={endpoints}"), "DIFFERENT: the endpoints belong to separate");
     }
-    shell.rejects(&format!("explain --time=10ms --endpoints={endpoints}"), "separate clusters");
+    shell.assert_rejects(&format!("explain --time=10ms --endpoints={endpoints}"), "separate clusters");
 }
 
 #[tokio::test]

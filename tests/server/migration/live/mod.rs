@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
 use kelson::proto::etcdserverpb as pb;
-use test_support::command::{spawn, text};
-use test_support::etcd::peers;
+use test_support::command::{spawn, stdout_of};
+use test_support::etcd::etcd_dir;
 use test_support::member::Member;
 use test_support::port::free_url;
 use test_support::scratch::Scratch;
@@ -28,7 +28,7 @@ const FAST_HASHES: &[&str] = &["--bcrypt-cost=4"];
 const ROOT: &[&str] = &["--user", "root:secret"];
 
 fn source_programs() -> Vec<PathBuf> {
-    [Some(PathBuf::from(KELSON)), peers().map(|peers| peers.join("etcd"))].into_iter().flatten().collect()
+    [Some(PathBuf::from(KELSON)), etcd_dir().map(|etcd_tools| etcd_tools.join("etcd"))].into_iter().flatten().collect()
 }
 
 /// Starts a source that holds one key.
@@ -42,8 +42,8 @@ async fn start_source(program: &Path, scratch: &Scratch) -> Member {
 async fn start_target(source: &Member, scratch: &Scratch, flags: &[&str]) -> Member {
     let file = scratch.path("snapshot.db");
     let dir = scratch.path("target");
-    text(KELSON, &[&["snapshot", "save", &file, "--endpoints", &source.client_url], ROOT].concat());
-    text(KELSON, &[&["snapshot", "restore", &file, "--data-dir", &dir], flags].concat());
+    stdout_of(KELSON, &[&["snapshot", "save", &file, "--endpoints", &source.client_url], ROOT].concat());
+    stdout_of(KELSON, &[&["snapshot", "restore", &file, "--data-dir", &dir], flags].concat());
     Member::on_data_dir(KELSON, &dir).with_flags(FAST_HASHES).started().await
 }
 
@@ -93,7 +93,7 @@ impl Migration {
         fs::read_to_string(&self.log_path).unwrap()
     }
 
-    async fn logs(&self, text: &str) {
+    async fn wait_for_log(&self, text: &str) {
         until(text, || async { self.log().contains(text) }).await;
     }
 
@@ -105,7 +105,7 @@ impl Migration {
         page.lines().find_map(|line| line.strip_prefix(&format!("kelson_standby_{name} "))?.parse().ok())
     }
 
-    async fn verifies(&self, revision: i64) {
+    async fn wait_until_verified(&self, revision: i64) {
         until("a verified copy", || async { self.metric("verified_revision").await >= Some(revision) }).await;
     }
 

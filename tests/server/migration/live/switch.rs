@@ -15,7 +15,7 @@ use tonic::transport::Endpoint;
 use tonic::{Code, Streaming};
 
 use super::*;
-use crate::helpers::processes::refusal;
+use crate::helpers::processes::stderr_of_failure;
 
 /// Two clusters, and the addresses of a migration that serves their clients.
 struct Setup {
@@ -32,7 +32,7 @@ impl Setup {
         let scratch = Scratch::new();
         let source = start_source(program, &scratch).await;
         for command in commands {
-            text(
+            stdout_of(
                 KELSON,
                 &["ctl", "--endpoints", &source.client_url].into_iter().chain(command.split(' ')).collect::<Vec<_>>(),
             );
@@ -49,12 +49,12 @@ impl Setup {
 
     async fn serve(&self) -> (Migration, StoreClient) {
         let migration = self.start(&[]);
-        migration.logs("Calls to").await;
+        migration.wait_for_log("Calls to").await;
         (migration, StoreClient(Endpoint::from_shared(self.url.clone()).unwrap().connect().await.unwrap()))
     }
 
     fn switch_to(&self, side: &str) -> String {
-        text(KELSON, &["migrate", "--state-dir", &self.state_dir, "--switch-to", side, "--hold-timeout=1m"])
+        stdout_of(KELSON, &["migrate", "--state-dir", &self.state_dir, "--switch-to", side, "--hold-timeout=1m"])
     }
 
     /// Returns the sides that take a write from a client that bypasses the proxy.
@@ -117,9 +117,9 @@ async fn watch_counter(client: StoreClient) -> Vec<i64> {
     }
 }
 
-async fn write_counter(client: StoreClient, is_over: Arc<AtomicBool>) -> Vec<i64> {
+async fn write_counter(client: StoreClient, is_done: Arc<AtomicBool>) -> Vec<i64> {
     let mut revisions = Vec::new();
-    while !is_over.load(Relaxed) {
+    while !is_done.load(Relaxed) {
         let revision = client.put("/counter", b"", 0).await;
         assert!(client.all_at(0).await.unwrap().header.unwrap().revision >= revision);
         revisions.push(revision);
@@ -140,9 +140,9 @@ async fn switch_there_and_back_fails_no_call_and_loses_no_event() {
         let held = lock(another(), 1).await;
         let waiter = tokio::spawn(lock(another(), 2));
         until("the waiter's key", || async { key_count(&client).await == 3 }).await;
-        let is_over = Arc::new(AtomicBool::new(false));
+        let is_done = Arc::new(AtomicBool::new(false));
         let watcher = tokio::spawn(watch_counter(another()));
-        let writers = [(); 3].map(|()| tokio::spawn(write_counter(another(), is_over.clone())));
+        let writers = [(); 3].map(|()| tokio::spawn(write_counter(another(), is_done.clone())));
 
         for side in ["target", "source", "target"] {
             let summary = setup.switch_to(side);
@@ -151,7 +151,7 @@ async fn switch_there_and_back_fails_no_call_and_loses_no_event() {
         }
         assert!(setup.switch_to("target").starts_with("No switch is needed"));
 
-        is_over.store(true, Relaxed);
+        is_done.store(true, Relaxed);
         let mut written = Vec::new();
         for writer in writers {
             written.extend(writer.await.unwrap());
@@ -162,7 +162,7 @@ async fn switch_there_and_back_fails_no_call_and_loses_no_event() {
         assert!(!waiter.is_finished());
         LockClient::new(another().0).unlock(UnlockRequest { key: held }).await.unwrap();
         assert_eq!(waiter.await.unwrap(), "/lock/2");
-        migration.verifies(client.put("/last", b"", 0).await).await;
+        migration.wait_until_verified(client.put("/last", b"", 0).await).await;
     }
 }
 
@@ -206,7 +206,7 @@ async fn restart_at_any_step_leaves_one_writable_side() {
         // Its request to freeze arrives only after the restart.
         setup.freeze_source(7).await;
         until("the late freeze is lifted", || async { try_put(&client, "/late").await.is_ok() }).await;
-        migration.verifies(client.put("/last", b"", 0).await).await;
+        migration.wait_until_verified(client.put("/last", b"", 0).await).await;
         drop(migration);
 
         // An old copy of the record must not lift the freeze of a later switch.
@@ -218,7 +218,7 @@ async fn restart_at_any_step_leaves_one_writable_side() {
             write_record(&setup.target, &setup.source, is_opening, 9);
             let (migration, client) = setup.serve().await;
             assert_eq!(setup.writable_sides().await, ["target"]);
-            migration.verifies(client.put("/after", b"", 0).await).await;
+            migration.wait_until_verified(client.put("/after", b"", 0).await).await;
             assert_eq!(setup.writable_sides().await, ["target"]);
         }
 
@@ -232,14 +232,14 @@ async fn failed_switch_stays_on_the_source() {
     let mut setup = Setup::new(Path::new(KELSON), &[]).await;
     let (_migration, client) = setup.serve().await;
     let order = ["migrate", "--state-dir", &setup.state_dir, "--switch-to", "target"];
-    let error = refusal(&[&order[..], &["--hold-timeout=1ns"]].concat());
+    let error = stderr_of_failure(&[&order[..], &["--hold-timeout=1ns"]].concat());
     assert!(error.contains("--hold-timeout of 1ns passed"), "{error}");
     until("an open source", || async { setup.writable_sides().await == ["source"] }).await;
 
     AuthClient::new(client.0.clone()).role_add(pb::AuthRoleAddRequest { name: "late".into() }).await.unwrap();
-    assert!(refusal(&order).contains("role late exists only on the source"));
+    assert!(stderr_of_failure(&order).contains("role late exists only on the source"));
     setup.target.kill();
-    assert!(refusal(&order).contains("did not switch"));
+    assert!(stderr_of_failure(&order).contains("did not switch"));
     client.put("/still", b"served", 0).await;
 }
 
@@ -250,7 +250,7 @@ async fn new_state_directory_serves_the_side_that_takes_writes() {
     std::mem::swap(&mut setup.source, &mut setup.target);
     let (migration, client) = setup.serve().await;
     client.put("/served", b"", 0).await;
-    migration.logs("was frozen by an earlier migration").await;
+    migration.wait_for_log("was frozen by an earlier migration").await;
     assert_eq!(migration.metric("diverged").await, Some(1));
     assert_eq!(setup.writable_sides().await, ["source"]);
 }
@@ -279,7 +279,9 @@ async fn clients_with_passwords_log_in_again_after_a_switch() {
         assert_eq!(put(&token).await, Err(Code::Unauthenticated));
         assert_eq!(put(&log_in().await).await, Ok(()));
         assert!(try_put(&client, "/anonymous").await.is_err());
-        let error = refusal(&[&["ctl", "--endpoints", &setup.source.client_url, "put", "/direct", "1"], ROOT].concat());
+        let error = stderr_of_failure(
+            &[&["ctl", "--endpoints", &setup.source.client_url, "put", "/direct", "1"], ROOT].concat(),
+        );
         assert!(error.contains("corrupt cluster") || error.contains("read-only replica"), "{error}");
     }
 }
@@ -295,5 +297,5 @@ async fn users_named_by_certificates_are_refused_before_anything_changes() {
     let listener = ["--cert-file", cert, "--key-file", key, "--trusted-ca-file", cert];
     let log = setup.start(&[&upstream[..], &listener].concat()).failure().await;
     assert!(log.contains("user tenant has no password"), "{log}");
-    text(KELSON, &[&["ctl", "--endpoints", &setup.target.client_url, "put", "/not", "a replica"], ROOT].concat());
+    stdout_of(KELSON, &[&["ctl", "--endpoints", &setup.target.client_url, "put", "/not", "a replica"], ROOT].concat());
 }

@@ -5,7 +5,7 @@ use kelson::internal::api::grpc::authn::REPLICA;
 use kelson::internal::storage::etcd_snapshot::SnapshotReader;
 
 use super::*;
-use crate::helpers::processes::refusal;
+use crate::helpers::processes::stderr_of_failure;
 
 #[tokio::test]
 async fn trial_follows_compactions_and_appends_nothing_to_the_source() {
@@ -19,10 +19,10 @@ async fn trial_follows_compactions_and_appends_nothing_to_the_source() {
         let start = || Migration::start(&scratch, &with_dead_member(&source), &with_dead_member(&target), &[]);
         let migration = start();
         let compacted = client.put("/first", b"2", 0).await;
-        migration.verifies(compacted).await;
+        migration.wait_until_verified(compacted).await;
         compact(&client, compacted).await;
         let last = client.put("/first", b"3", 0).await;
-        migration.verifies(last).await;
+        migration.wait_until_verified(last).await;
         assert!(copy.all_at(compacted - 1).await.unwrap_err().message().contains("compacted"));
         assert!(
             migration.metric("size_bytes").await > Some(0) && migration.metric("source_size_bytes").await > Some(0)
@@ -32,7 +32,7 @@ async fn trial_follows_compactions_and_appends_nothing_to_the_source() {
         drop(migration);
         let raft_index = async || client.maintenance().status(pb::StatusRequest {}).await.unwrap().get_ref().raft_index;
         let before = raft_index().await;
-        start().verifies(last).await;
+        start().wait_until_verified(last).await;
         assert_eq!(raft_index().await, before);
     }
 }
@@ -60,8 +60,8 @@ async fn replica_keeps_its_leases_until_the_migration_ends() {
     assert_eq!(key_count(&copy).await, 2);
 
     let waiting = Migration::start(&scratch, &free_url(), &target.client_url, &[]);
-    waiting.logs("retrying").await;
-    assert!(text(KELSON, &["migrate", "--from", &target.client_url, "--unfreeze"]).contains("replica mode"));
+    waiting.wait_for_log("retrying").await;
+    assert!(stdout_of(KELSON, &["migrate", "--from", &target.client_url, "--unfreeze"]).contains("replica mode"));
     until("the expiry on the target", || async { key_count(&copy).await == 1 }).await;
 }
 
@@ -79,17 +79,17 @@ async fn two_migrations_do_not_damage_a_replica() {
     for migration in
         scratches.each_ref().map(|scratch| Migration::start(scratch, &source.client_url, &target.client_url, &[]))
     {
-        migration.verifies(202).await;
+        migration.wait_until_verified(202).await;
     }
 }
 
 #[tokio::test]
 async fn leases_expire_on_an_etcd_that_is_the_target_by_mistake() {
-    let Some(peers) = peers() else { return };
+    let Some(etcd_tools) = etcd_dir() else { return };
     let scratch = Scratch::new();
-    let production = start_source(&peers.join("etcd"), &scratch).await;
+    let production = start_source(&etcd_tools.join("etcd"), &scratch).await;
     let migration = Migration::start(&scratch, &free_url(), &production.client_url, &["--standby"]);
-    migration.logs("retrying").await;
+    migration.wait_for_log("retrying").await;
     let client = production.connect().await;
     grant(&client, 7, 3).await;
     client.put("/leased", b"", 7).await;
@@ -101,9 +101,9 @@ async fn export_of_a_snapshot_keeps_the_format_for_etcd_3_6() {
     let scratch = Scratch::new();
     let source = start_source(Path::new(KELSON), &scratch).await;
     let file = scratch.path("snapshot.db");
-    text(KELSON, &["ctl", "--endpoints", &source.client_url, "downgrade", "enable", "3.6"]);
-    text(KELSON, &["snapshot", "save", &file, "--endpoints", &source.client_url]);
-    text(KELSON, &["export", "etcd-data-dir", &file, "--data-dir", &scratch.path("etcd")]);
+    stdout_of(KELSON, &["ctl", "--endpoints", &source.client_url, "downgrade", "enable", "3.6"]);
+    stdout_of(KELSON, &["snapshot", "save", &file, "--endpoints", &source.client_url]);
+    stdout_of(KELSON, &["export", "etcd-data-dir", &file, "--data-dir", &scratch.path("etcd")]);
     let database = SnapshotReader::open(Path::new(&scratch.path("etcd/member/snap/db"))).unwrap();
     assert_eq!(database.meta().unwrap().storage_version, "3.6.0");
 }
@@ -142,7 +142,7 @@ async fn revisions_beyond_the_request_limit_are_replayed() {
     client.lease().lease_revoke(pb::LeaseRevokeRequest { id: 7 }).await.unwrap();
     client.delete("/big/", "/big0").await;
     let last = client.put("/largest", &vec![0; (3 << 19) - 40], 0).await;
-    let summary = text(KELSON, &["migrate", "--from", &source.client_url, "--to", &target.client_url, "--finish"]);
+    let summary = stdout_of(KELSON, &["migrate", "--from", &source.client_url, "--to", &target.client_url, "--finish"]);
     assert!(summary.contains(&format!("revision {last}, with the same hash")), "{summary}");
     assert!(summary.contains("warning: the source is not frozen"), "{summary}");
 }
@@ -158,7 +158,8 @@ async fn revision_that_deletes_and_puts_one_key_is_replayed() {
         let put = pb::PutRequest { key: "/first".into(), ..Default::default() };
         let ops = [RequestDeleteRange(delete_all), RequestPut(put)].map(|op| pb::RequestOp { request: Some(op) });
         source.connect().await.kv().txn(pb::TxnRequest { success: ops.into(), ..Default::default() }).await.unwrap();
-        let summary = text(KELSON, &["migrate", "--from", &source.client_url, "--to", &target.client_url, "--finish"]);
+        let summary =
+            stdout_of(KELSON, &["migrate", "--from", &source.client_url, "--to", &target.client_url, "--finish"]);
         assert!(summary.contains("revision 3, with the same hash"), "{summary}");
     }
 }
@@ -175,7 +176,7 @@ async fn mistaken_addresses_change_nothing() {
     let client = source.connect().await;
     let finish = [&["migrate", "--finish", "--fence"], ROOT].concat();
     let refuses = |flags: &[&str], reason: &str| {
-        let error = refusal(&[&finish, flags].concat());
+        let error = stderr_of_failure(&[&finish, flags].concat());
         assert!(error.contains(reason), "{error}");
     };
     refuses(&["--from", &source.client_url, "--data-dir", &scratch.path("empty")], "nothing to migrate");
@@ -187,7 +188,7 @@ async fn mistaken_addresses_change_nothing() {
     let last = client.put("/still", b"writable", 0).await;
 
     // A service manager may restart the trial after the migration has finished.
-    text(KELSON, &[&finish[..], &["--from", &source.client_url, "--to", &target.client_url]].concat());
+    stdout_of(KELSON, &[&finish[..], &["--from", &source.client_url, "--to", &target.client_url]].concat());
     let log = Migration::start(&scratch, &source.client_url, &target.client_url, ROOT).failure().await;
     assert!(log.contains("has ended"), "{log}");
     assert_eq!(target.connect().await.put("/after", b"", 0).await, last + 1);
@@ -197,8 +198,8 @@ async fn mistaken_addresses_change_nothing() {
 async fn snapshot_of_a_frozen_source_restores_without_the_freeze() {
     let scratch = Scratch::new();
     let source = start_source(Path::new(KELSON), &scratch).await;
-    text(KELSON, &["ctl", "--endpoints", &source.client_url, "user", "add", "alice:hers"]);
-    text(
+    stdout_of(KELSON, &["ctl", "--endpoints", &source.client_url, "user", "add", "alice:hers"]);
+    stdout_of(
         KELSON,
         &["migrate", "--from", &source.client_url, "--data-dir", &scratch.path("copy"), "--finish", "--fence"],
     );

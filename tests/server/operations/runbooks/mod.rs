@@ -14,15 +14,15 @@ use std::process::Command;
 use kelson::internal::storage::etcd_wal;
 use kelson::internal::storage::fs::RealDisk;
 use kelson::{Config, Server};
-use test_support::command::text;
-use test_support::etcd::peers;
+use test_support::command::stdout_of;
+use test_support::etcd::etcd_dir;
 use test_support::member::Member;
 use test_support::namespaces::can_mount;
 use test_support::scratch::Scratch;
 
 use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
-use crate::helpers::processes::refusal;
+use crate::helpers::processes::stderr_of_failure;
 use crate::helpers::test_server::TestServer;
 
 mod provisional_import;
@@ -33,23 +33,23 @@ const TWO_STORES: &str = "holds two different stores";
 const COMPARED_BYTES_MAX: u64 = 1 << 20;
 
 /// A scratch directory, and the `--data-dir` and `--wal-dir` of the member in it.
-struct Site {
+struct MemberDirs {
     scratch: Scratch,
     data: &'static str,
     wal: Option<&'static str>,
 }
 
-impl Site {
+impl MemberDirs {
     fn new() -> Self {
         Self { scratch: Scratch::new(), data: "d", wal: None }
     }
 
     /// Creates a site whose data directory `d` is the recorded `fixture`.
-    fn of(fixture: &str) -> Self {
-        let site = Self::new();
-        site.unpack(fixture);
-        site.sh(&format!("mv {fixture} d"));
-        site
+    fn from_fixture(fixture: &str) -> Self {
+        let dirs = Self::new();
+        dirs.unpack(fixture);
+        dirs.sh(&format!("mv {fixture} d"));
+        dirs
     }
 
     fn unpack(&self, fixture: &str) {
@@ -76,7 +76,7 @@ impl Site {
     }
 
     /// Starts the member, checks the value of `k`, sets it to `next`, and stops.
-    async fn serves(&self, expected: Option<&str>, next: &str) {
+    async fn assert_serves(&self, expected: Option<&str>, next: &str) {
         let member = TestServer::start_with(self.config()).await;
         assert_eq!(member.get("k").await.as_deref(), expected);
         member.put("k", next).await;
@@ -87,18 +87,18 @@ impl Site {
     async fn with_snapshot(self) -> Self {
         let server = Server::start(self.config()).await.unwrap();
         server.client().put("k", "old").await.unwrap();
-        text(KELSON, &["snapshot", "save", &self.scratch.path("s.db"), "--endpoints", &server.client_endpoint()]);
+        stdout_of(KELSON, &["snapshot", "save", &self.scratch.path("s.db"), "--endpoints", &server.client_endpoint()]);
         server.client().put("k", "new").await.unwrap();
         server.shutdown().await;
         self
     }
 
-    async fn refuses(&self, cause: &str) -> String {
+    async fn assert_refuses(&self, cause: &str) -> String {
         let before = files(self.scratch.0.path());
-        let said = Server::start(self.config()).await.err().expect("the start is refused").to_string();
-        assert!(said.contains(cause), "{said}");
-        assert_eq!(files(self.scratch.0.path()), before, "{said}");
-        said
+        let printed = Server::start(self.config()).await.err().expect("the start is refused").to_string();
+        assert!(printed.contains(cause), "{printed}");
+        assert_eq!(files(self.scratch.0.path()), before, "{printed}");
+        printed
     }
 }
 
@@ -123,136 +123,136 @@ const RESTORES: [&str; 2] = ["$K snapshot restore s.db", "$K export etcd-data-di
 #[tokio::test]
 async fn a_moved_member_directory_keeps_every_write() {
     for fixture in ["imported", "release-imported", "release-founded"] {
-        let mut site = Site::of(fixture);
-        site.sh("mkdir e; mv d/member e/");
-        site.data = "e";
-        site.serves(Some("kelson"), "moved").await;
-        site.sh("mv e/member d/");
-        site.data = "d";
-        site.serves(Some("moved"), "back").await;
+        let mut dirs = MemberDirs::from_fixture(fixture);
+        dirs.sh("mkdir e; mv d/member e/");
+        dirs.data = "e";
+        dirs.assert_serves(Some("kelson"), "moved").await;
+        dirs.sh("mv e/member d/");
+        dirs.data = "d";
+        dirs.assert_serves(Some("moved"), "back").await;
     }
 }
 
 #[tokio::test]
 async fn removing_or_swapping_the_member_directory_works_as_with_etcd() {
-    let site = Site::new().with_snapshot().await;
+    let dirs = MemberDirs::new().with_snapshot().await;
     for restore in RESTORES {
-        site.sh(&format!("rm -rf d/member r; {restore} --data-dir r; mv r/member d/"));
-        site.serves(Some("old"), "new").await;
-        site.sh(&format!(
+        dirs.sh(&format!("rm -rf d/member r; {restore} --data-dir r; mv r/member d/"));
+        dirs.assert_serves(Some("old"), "new").await;
+        dirs.sh(&format!(
             "rm -rf d/member; mkdir -p d/fixtures/peer; : > d/fixtures/peer/key.pem; {restore} --data-dir d"
         ));
-        site.serves(Some("old"), "new").await;
+        dirs.assert_serves(Some("old"), "new").await;
     }
-    site.sh("rm -rf d/member");
-    site.serves(None, "founded").await;
-    site.sh("rm -rf d/member/snap d/member/wal");
-    site.refuses("To start empty, remove").await;
-    site.sh("mkdir d/member/snap");
-    site.serves(Some("founded"), "kept").await;
+    dirs.sh("rm -rf d/member");
+    dirs.assert_serves(None, "founded").await;
+    dirs.sh("rm -rf d/member/snap d/member/wal");
+    dirs.assert_refuses("To start empty, remove").await;
+    dirs.sh("mkdir d/member/snap");
+    dirs.assert_serves(Some("founded"), "kept").await;
 }
 
 #[tokio::test]
 async fn restore_commands_accept_freshly_formatted_disk() {
-    let site = Site::new().with_snapshot().await;
-    site.sh("mv d source; ln -s $K etcdutl");
+    let dirs = MemberDirs::new().with_snapshot().await;
+    dirs.sh("mv d source; ln -s $K etcdutl");
     let others = ["./etcdutl snapshot restore s.db", "$K recover source", "$K export etcd-data-dir source"];
     for (fill, value) in RESTORES.iter().chain(&others).zip(["old", "old", "old", "new", "new"]) {
-        site.sh(&format!("rm -rf d; mkdir -p d/lost+found d/member/lost+found d/member/wal; {fill} --data-dir d"));
-        site.serves(Some(value), "next").await;
-        site.sh(&format!("test -d d/member/lost+found; if {fill} --data-dir d; then exit 1; fi"));
+        dirs.sh(&format!("rm -rf d; mkdir -p d/lost+found d/member/lost+found d/member/wal; {fill} --data-dir d"));
+        dirs.assert_serves(Some(value), "next").await;
+        dirs.sh(&format!("test -d d/member/lost+found; if {fill} --data-dir d; then exit 1; fi"));
     }
-    site.sh("rm -rf d; mkdir -p d/member/lost+found d/fixtures; : > d/fixtures/key.pem; echo bad > bad.db");
-    site.sh("if $K snapshot restore bad.db --data-dir d; then exit 1; fi; test -f d/fixtures/key.pem");
-    site.serves(None, "founded").await;
+    dirs.sh("rm -rf d; mkdir -p d/member/lost+found d/fixtures; : > d/fixtures/key.pem; echo bad > bad.db");
+    dirs.sh("if $K snapshot restore bad.db --data-dir d; then exit 1; fi; test -f d/fixtures/key.pem");
+    dirs.assert_serves(None, "founded").await;
 }
 
 #[tokio::test]
 async fn every_export_raises_the_raft_term_and_index() {
-    let site = Site::new().with_snapshot().await;
+    let dirs = MemberDirs::new().with_snapshot().await;
     let (scratch, mut previous) = (tempfile::tempdir().unwrap(), (1000, 1000));
     for source in ["s.db", "d"] {
         let copy = scratch.path().join(source);
-        site.sh(&format!("$K export etcd-data-dir {source} --data-dir {0}; rm -rf d; cp -r {0} d", copy.display()));
+        dirs.sh(&format!("$K export etcd-data-dir {source} --data-dir {0}; rm -rf d; cp -r {0} d", copy.display()));
         let state = etcd_wal::tail(&RealDisk, &copy.join("member/wal")).unwrap().state;
         assert!(state.term > previous.0 && state.commit > previous.1, "{state:?} after {previous:?}");
         previous = (state.term + 1000, state.commit + 1000);
-        site.serves(Some("old"), "old").await;
+        dirs.assert_serves(Some("old"), "old").await;
     }
 }
 
 #[tokio::test]
 async fn a_restore_copied_into_a_member_is_not_ignored() {
-    let site = Site::new().with_snapshot().await;
-    site.sh("mv d founded; $K export etcd-data-dir s.db --data-dir r; $K snapshot restore s.db --data-dir own");
-    site.unpack("release-founded release-imported imported");
+    let dirs = MemberDirs::new().with_snapshot().await;
+    dirs.sh("mv d founded; $K export etcd-data-dir s.db --data-dir r; $K snapshot restore s.db --data-dir own");
+    dirs.unpack("release-founded release-imported imported");
     for member in ["founded", "release-founded", "release-imported", "imported"] {
-        site.sh(&format!("rm -rf d; cp -a {member} d; rm -rf d/member/snap d/member/wal; cp -r r/member/* d/member/"));
-        site.refuses(TWO_STORES).await;
-        site.sh(&format!("rm -rf d; cp -a {member} d; cp -r r/member/* d/member/"));
-        site.refuses(TWO_STORES).await;
+        dirs.sh(&format!("rm -rf d; cp -a {member} d; rm -rf d/member/snap d/member/wal; cp -r r/member/* d/member/"));
+        dirs.assert_refuses(TWO_STORES).await;
+        dirs.sh(&format!("rm -rf d; cp -a {member} d; cp -r r/member/* d/member/"));
+        dirs.assert_refuses(TWO_STORES).await;
     }
-    site.sh("rm -rf d; cp -a founded d; cp -r own/member/* d/member/");
-    site.refuses("files of two members").await;
+    dirs.sh("rm -rf d; cp -a founded d; cp -r own/member/* d/member/");
+    dirs.assert_refuses("files of two members").await;
 
     // The same snapshot again: the files equal the imported ones.
-    site.sh("rm -rf d; cp -a r d");
-    site.serves(Some("old"), "new").await;
-    site.sh("cp -r r/member/* d/member/");
-    site.refuses(TWO_STORES).await;
+    dirs.sh("rm -rf d; cp -a r d");
+    dirs.assert_serves(Some("old"), "new").await;
+    dirs.sh("cp -r r/member/* d/member/");
+    dirs.assert_refuses(TWO_STORES).await;
 }
 
 #[tokio::test]
 async fn when_etcd_ran_again_the_operator_chooses_a_side() {
     for fixture in ["imported", "release-imported"] {
-        let mut site = Site::of(fixture);
-        site.unpack("etcd-later");
-        site.sh(&format!("rm d/member/wal/{GUARD}; cp -r etcd-later/member/* d/member/; cp -a d e"));
-        site.refuses(TWO_STORES).await;
-        assert!(refusal(&["verify", &site.scratch.path("d")]).contains(TWO_STORES));
-        site.sh("mkdir away; mv d/member/snap/* d/member/wal/*.wal away/");
-        site.serves(Some("kelson"), "next").await;
-        site.data = "e";
-        site.sh("mv e/member/state e/member/log/*.log away/");
-        site.serves(Some("etcd later"), "next").await;
-        site.serves(Some("next"), "last").await;
+        let mut dirs = MemberDirs::from_fixture(fixture);
+        dirs.unpack("etcd-later");
+        dirs.sh(&format!("rm d/member/wal/{GUARD}; cp -r etcd-later/member/* d/member/; cp -a d e"));
+        dirs.assert_refuses(TWO_STORES).await;
+        assert!(stderr_of_failure(&["verify", &dirs.scratch.path("d")]).contains(TWO_STORES));
+        dirs.sh("mkdir away; mv d/member/snap/* d/member/wal/*.wal away/");
+        dirs.assert_serves(Some("kelson"), "next").await;
+        dirs.data = "e";
+        dirs.sh("mv e/member/state e/member/log/*.log away/");
+        dirs.assert_serves(Some("etcd later"), "next").await;
+        dirs.assert_serves(Some("next"), "last").await;
     }
 }
 
 #[tokio::test]
 async fn an_import_by_the_earlier_release_is_compared_with_etcds_wal() {
-    Site::of("release-both-ran").refuses("etcd has since written").await;
-    let inner = |fixture| Site { wal: Some("d/wal"), ..Site::of(fixture) };
-    inner("release-inner-wal-etcd-ran").refuses("etcd has since written").await;
-    let site = inner("release-inner-wal");
-    site.serves(Some("kelson"), "next").await;
-    assert!(site.path("d/wal").join(GUARD).exists());
+    MemberDirs::from_fixture("release-both-ran").assert_refuses("etcd has since written").await;
+    let inner = |fixture| MemberDirs { wal: Some("d/wal"), ..MemberDirs::from_fixture(fixture) };
+    inner("release-inner-wal-etcd-ran").assert_refuses("etcd has since written").await;
+    let dirs = inner("release-inner-wal");
+    dirs.assert_serves(Some("kelson"), "next").await;
+    assert!(dirs.path("d/wal").join(GUARD).exists());
 }
 
 #[tokio::test]
 async fn losing_any_metadata_file_never_loses_data() {
-    let site = Site::of("imported");
-    site.sh("mv d intact");
-    let small = files(&site.path("intact")).into_keys().filter(|path| path.is_file());
-    let small: Vec<_> = small.map(|path| path.strip_prefix(site.path("intact")).unwrap().to_owned()).collect();
+    let dirs = MemberDirs::from_fixture("imported");
+    dirs.sh("mv d intact");
+    let small = files(&dirs.path("intact")).into_keys().filter(|path| path.is_file());
+    let small: Vec<_> = small.map(|path| path.strip_prefix(dirs.path("intact")).unwrap().to_owned()).collect();
     let is_data = |path: &&PathBuf| {
         let is_state = path.starts_with("member/state") && !path.to_str().unwrap().contains("state-of-");
         is_state || path.extension().is_some_and(|extension| extension == "log" || extension == "tmp")
     };
     let mut refused = Vec::new();
     for name in small.iter().filter(|path| !is_data(path)).map(|path| path.display().to_string()) {
-        let is_empty = site.path("intact").join(&name).metadata().unwrap().len() == 0;
+        let is_empty = dirs.path("intact").join(&name).metadata().unwrap().len() == 0;
         for action in ["rm", ": >"].iter().take(if is_empty { 1 } else { 2 }) {
-            site.sh(&format!("rm -rf d; cp -a intact d; {action} d/{name}"));
-            let before = files(&site.path("d"));
-            match Server::start(site.config()).await {
+            dirs.sh(&format!("rm -rf d; cp -a intact d; {action} d/{name}"));
+            let before = files(&dirs.path("d"));
+            match Server::start(dirs.config()).await {
                 Ok(server) => {
                     let found = server.client().get("k").await.unwrap();
                     assert_eq!(found.unwrap().value, "kelson", "{action} {name}");
                     server.shutdown().await;
                 }
                 Err(error) => {
-                    assert_eq!(files(&site.path("d")), before, "{action} {name}: {error}");
+                    assert_eq!(files(&dirs.path("d")), before, "{action} {name}: {error}");
                     refused.push(format!("{action} {}", name.split('-').next().unwrap()));
                 }
             }
@@ -264,52 +264,52 @@ async fn losing_any_metadata_file_never_loses_data() {
 #[tokio::test]
 async fn stale_etcd_files_are_not_reimported_after_data_loss() {
     for fixture in ["imported", "release-imported"] {
-        let site = Site::of(fixture);
-        site.sh("rm -rf d/member/log d/member/state d/member/identity* d/member/version d/version");
-        site.refuses("kelson has served here since").await;
+        let dirs = MemberDirs::from_fixture(fixture);
+        dirs.sh("rm -rf d/member/log d/member/state d/member/identity* d/member/version d/version");
+        dirs.assert_refuses("kelson has served here since").await;
     }
 }
 
 #[tokio::test]
 async fn a_wal_from_before_a_restore_is_never_replayed_or_deleted() {
-    let site = Site { wal: Some("w"), ..Site::new() }.with_snapshot().await;
-    site.sh("rm -rf d");
-    site.refuses("holds the WAL of a member that is not in").await;
+    let dirs = MemberDirs { wal: Some("w"), ..MemberDirs::new() }.with_snapshot().await;
+    dirs.sh("rm -rf d");
+    dirs.assert_refuses("holds the WAL of a member that is not in").await;
     for (restore, causes) in RESTORES.iter().zip([
         ["holds a different WAL from", "belongs to a different member"],
         ["holds the WAL of a member that is not in", "holds the WAL of a member that is not in"],
     ]) {
-        site.sh(&format!("rm -rf d; {restore} --data-dir d"));
-        site.refuses(causes[0]).await;
-        site.sh(&format!("rm -rf d w2; {restore} --data-dir d --wal-dir w2"));
-        site.refuses(causes[1]).await;
+        dirs.sh(&format!("rm -rf d; {restore} --data-dir d"));
+        dirs.assert_refuses(causes[0]).await;
+        dirs.sh(&format!("rm -rf d w2; {restore} --data-dir d --wal-dir w2"));
+        dirs.assert_refuses(causes[1]).await;
     }
 
     // The earlier release labelled no WAL, and neither does etcd.
-    site.unpack("release-founded etcd");
-    site.sh(
+    dirs.unpack("release-founded etcd");
+    dirs.sh(
         "rm -rf w; mv release-founded/member/log w; rm -rf d w2; $K snapshot restore s.db --data-dir d --wal-dir w2",
     );
-    site.refuses("is missing, so the WAL may be another member's").await;
-    site.sh("rm -rf w d; mv etcd/member/wal w; $K export etcd-data-dir s.db --data-dir d");
-    site.refuses("holds a different WAL from").await;
-    site.sh("rm -rf d/member/wal");
-    let message = site.refuses("is from before the restore").await;
+    dirs.assert_refuses("is missing, so the WAL may be another member's").await;
+    dirs.sh("rm -rf w d; mv etcd/member/wal w; $K export etcd-data-dir s.db --data-dir d");
+    dirs.assert_refuses("holds a different WAL from").await;
+    dirs.sh("rm -rf d/member/wal");
+    let message = dirs.assert_refuses("is from before the restore").await;
     assert!(!message.contains("SIGTERM"), "{message}");
 }
 
 #[tokio::test]
 async fn a_wal_that_may_continue_an_earlier_restore_is_refused_with_both_next_steps() {
-    let site = Site::new().with_snapshot().await;
-    site.sh("rm -rf d; $K export etcd-data-dir s.db --data-dir d");
+    let dirs = MemberDirs::new().with_snapshot().await;
+    dirs.sh("rm -rf d; $K export etcd-data-dir s.db --data-dir d");
     // Append the entry of etcd's first election, and leave the database as the restore wrote it.
-    let dir = site.path("d/member/wal");
+    let dir = dirs.path("d/member/wal");
     let mut wal = etcd_wal::read(&RealDisk, &dir, 0).unwrap();
     wal.state.term += 1;
     wal.entries.push(etcd_wal::Entry { index: Some(wal.after + 1), term: Some(wal.state.term), ..Default::default() });
     let bytes = etcd_wal::encode(wal.member_id, wal.cluster_id, &wal.entries, wal.state, wal.snapshots.last().unwrap());
     fs::write(dir.join(etcd_wal::FIRST_FILE), bytes).unwrap();
-    let message = site.refuses("If etcd has run since this restore").await;
+    let message = dirs.assert_refuses("If etcd has run since this restore").await;
     assert!(message.ends_with("If it has not, restore again, with an empty WAL directory"), "{message}");
 }
 
@@ -318,60 +318,66 @@ async fn the_offline_tools_work_on_a_read_only_mount() {
     if !can_mount() {
         return;
     }
-    let site = Site::new().with_snapshot().await;
-    site.sh("unshare --mount sh -ec 'mount --bind d d; mount -o remount,bind,ro d; test ! -w d
+    let dirs = MemberDirs::new().with_snapshot().await;
+    dirs.sh("unshare --mount sh -ec 'mount --bind d d; mount -o remount,bind,ro d; test ! -w d
         $K verify d; $K inspect d; $K export etcd-data-dir d --data-dir exported; $K recover d --data-dir recovered'");
     for copy in ["exported", "recovered"] {
-        site.sh(&format!("rm -rf d; mv {copy} d"));
-        site.serves(Some("new"), "next").await;
+        dirs.sh(&format!("rm -rf d; mv {copy} d"));
+        dirs.assert_serves(Some("new"), "next").await;
     }
 }
 
 #[tokio::test]
 async fn the_state_of_another_member_is_refused() {
-    let site = Site::new().with_snapshot().await;
-    site.sh("$K snapshot restore s.db --data-dir r; rm -rf d/member/state; mv r/member/state d/member/");
-    site.refuses("state belongs to a different member").await;
+    let dirs = MemberDirs::new().with_snapshot().await;
+    dirs.sh("$K snapshot restore s.db --data-dir r; rm -rf d/member/state; mv r/member/state d/member/");
+    dirs.assert_refuses("state belongs to a different member").await;
 }
 
 #[tokio::test]
 async fn wal_can_be_moved_to_a_separate_disk() {
-    let mut site = Site::new();
-    site.sh("mkdir -p d/member/wal/lost+found");
-    site.serves(None, "first").await;
-    site.wal = Some("d");
-    site.refuses("are the same directory").await;
-    let data = site.scratch.path("d");
-    assert!(refusal(&["check-config", "--data-dir", &data, "--wal-dir", &format!("{data}/")]).contains("the same"));
-    site.wal = Some("fast");
-    site.sh("mv d/member/wal fast");
-    site.refuses("move everything in").await;
-    site.sh("mv d/member/log/* fast/");
-    site.serves(Some("first"), "second").await;
-    site.wal = None;
-    site.refuses("check --wal-dir").await;
+    let mut dirs = MemberDirs::new();
+    dirs.sh("mkdir -p d/member/wal/lost+found");
+    dirs.assert_serves(None, "first").await;
+    dirs.wal = Some("d");
+    dirs.assert_refuses("are the same directory").await;
+    let data = dirs.scratch.path("d");
+    assert!(
+        stderr_of_failure(&["check-config", "--data-dir", &data, "--wal-dir", &format!("{data}/")])
+            .contains("the same")
+    );
+    dirs.wal = Some("fast");
+    dirs.sh("mv d/member/wal fast");
+    dirs.assert_refuses("move everything in").await;
+    dirs.sh("mv d/member/log/* fast/");
+    dirs.assert_serves(Some("first"), "second").await;
+    dirs.wal = None;
+    dirs.assert_refuses("check --wal-dir").await;
 }
 
 #[tokio::test]
 async fn a_snapshot_put_in_as_the_database_is_refused_with_the_restore_command() {
-    let site = Site::new().with_snapshot().await;
-    site.sh("cp s.db d/member/snap/db");
-    site.refuses(TWO_STORES).await;
-    site.sh("rm -rf d; mkdir -p d/member/snap; cp s.db d/member/snap/db");
-    site.refuses("run `kelson snapshot restore FILE").await;
+    let dirs = MemberDirs::new().with_snapshot().await;
+    dirs.sh("cp s.db d/member/snap/db");
+    dirs.assert_refuses(TWO_STORES).await;
+    dirs.sh("rm -rf d; mkdir -p d/member/snap; cp s.db d/member/snap/db");
+    dirs.assert_refuses("run `kelson snapshot restore FILE").await;
 }
 
 #[tokio::test]
 async fn imported_database_is_rejected_as_a_snapshot() {
     for fixture in ["etcd", "release-imported"] {
-        let site = Site::of(fixture);
-        Server::start(site.config()).await.unwrap().shutdown().await;
-        site.sh("test ! -s d/member/snap/db; test -s d/member/snap/*.snap.db");
-        let (db, to) = (site.scratch.path("d/member/snap/db"), site.scratch.path("r"));
+        let dirs = MemberDirs::from_fixture(fixture);
+        Server::start(dirs.config()).await.unwrap().shutdown().await;
+        dirs.sh("test ! -s d/member/snap/db; test -s d/member/snap/*.snap.db");
+        let (db, to) = (dirs.scratch.path("d/member/snap/db"), dirs.scratch.path("r"));
         for command in
             [&["status", &db][..], &["hashkv", &db], &["restore", &db, "--skip-hash-check", "--data-dir", &to]]
         {
-            assert!(refusal(&[&["snapshot"], command].concat()).contains("kelson snapshot save"), "{command:?}");
+            assert!(
+                stderr_of_failure(&[&["snapshot"], command].concat()).contains("kelson snapshot save"),
+                "{command:?}"
+            );
         }
     }
 }
@@ -380,41 +386,41 @@ async fn imported_database_is_rejected_as_a_snapshot() {
 async fn every_member_has_a_placeholder_database_that_is_no_backup() {
     const HAS_PLACEHOLDER: &str = "test -f d/member/snap/db; test ! -s d/member/snap/db";
     for fixture in ["etcd", "release-founded"] {
-        let site = Site::of(fixture);
-        Server::start(site.config()).await.unwrap().shutdown().await;
-        site.sh(HAS_PLACEHOLDER);
+        let dirs = MemberDirs::from_fixture(fixture);
+        Server::start(dirs.config()).await.unwrap().shutdown().await;
+        dirs.sh(HAS_PLACEHOLDER);
     }
-    let site = Site::new().with_snapshot().await;
-    site.sh(HAS_PLACEHOLDER);
-    site.sh("mv d source");
+    let dirs = MemberDirs::new().with_snapshot().await;
+    dirs.sh(HAS_PLACEHOLDER);
+    dirs.sh("mv d source");
     for fill in ["$K snapshot restore s.db", "$K recover source"] {
-        site.sh(&format!("{fill} --data-dir d; {HAS_PLACEHOLDER}; rm -r d"));
+        dirs.sh(&format!("{fill} --data-dir d; {HAS_PLACEHOLDER}; rm -r d"));
     }
-    site.sh("cp source/member/snap/db copy.db");
+    dirs.sh("cp source/member/snap/db copy.db");
     for command in ["status copy.db", "restore copy.db --skip-hash-check --data-dir r"] {
-        site.sh(&format!("if $K snapshot {command}; then exit 1; fi"));
+        dirs.sh(&format!("if $K snapshot {command}; then exit 1; fi"));
     }
-    site.sh("mkdir -p d/member/snap; cp copy.db d/member/snap/db");
-    site.refuses("is not a backup").await;
+    dirs.sh("mkdir -p d/member/snap; cp copy.db d/member/snap/db");
+    dirs.assert_refuses("is not a backup").await;
 }
 
 #[tokio::test]
 async fn an_import_from_the_wrong_level_of_the_directory_is_refused() {
-    let mut site = Site::of("etcd");
+    let mut dirs = MemberDirs::from_fixture("etcd");
     for data in ["d/member", "d/member/snap", "d/member/wal", "."] {
-        site.data = data;
-        site.refuses("--migrate-from-etcd imported nothing").await;
+        dirs.data = data;
+        dirs.assert_refuses("--migrate-from-etcd imported nothing").await;
     }
 }
 
 #[tokio::test]
 async fn etcd_resumes_from_its_own_data_once_guard_is_removed() {
-    let Some(peers) = peers() else { return };
-    let etcd = peers.join("etcd");
+    let Some(etcd_tools) = etcd_dir() else { return };
+    let etcd = etcd_tools.join("etcd");
     // With a snapshot etcd recovers from the renamed database; without one it replays its WAL.
     for flags in [&[][..], &["--snapshot-count=2"]] {
-        let site = Site::new();
-        let data = site.scratch.path("d");
+        let dirs = MemberDirs::new();
+        let data = dirs.scratch.path("d");
         let mut member = Member::on_data_dir(&etcd, &data).with_flags(flags).started().await;
         for key in ["a", "b", "c", "d"] {
             member.connect().await.put(key, b"etcd", 0).await;
@@ -422,19 +428,19 @@ async fn etcd_resumes_from_its_own_data_once_guard_is_removed() {
         member.connect().await.put("k", b"etcd", 0).await;
         let before = member.connect().await.all_at(0).await.unwrap().kvs;
         member.stop().await;
-        site.serves(Some("etcd"), "kelson").await;
+        dirs.assert_serves(Some("etcd"), "kelson").await;
 
         let log = Member::on_data_dir(&etcd, &data).start_failure().await;
         assert!(log.contains(GUARD), "{log}");
-        site.serves(Some("kelson"), "kelson").await;
+        dirs.assert_serves(Some("kelson"), "kelson").await;
 
-        site.sh(&format!("test ! -s d/member/snap/db; rm d/member/wal/{GUARD}"));
+        dirs.sh(&format!("test ! -s d/member/snap/db; rm d/member/wal/{GUARD}"));
         let mut member = Member::on_data_dir(&etcd, &data).started().await;
         assert_eq!(member.connect().await.all_at(0).await.unwrap().kvs, before);
         member.connect().await.put("k", b"etcd later", 0).await;
         member.stop().await;
-        site.refuses(TWO_STORES).await;
-        site.sh("mkdir away; mv d/member/state d/member/log/*.log away/");
-        site.serves(Some("etcd later"), "last").await;
+        dirs.assert_refuses(TWO_STORES).await;
+        dirs.sh("mkdir away; mv d/member/state d/member/log/*.log away/");
+        dirs.assert_serves(Some("etcd later"), "last").await;
     }
 }

@@ -69,12 +69,12 @@ pub fn systematic() -> Vec<String> {
     let mut cross = |left: &str, right: &str, case: fn(&str, &str) -> String| {
         cases.extend(left.split_whitespace().flat_map(|a| right.split_whitespace().map(move |b| case(a, b))));
     };
-    let place = |change: &str, shape: &str| shape.replace('|', " | ").replace('X', change);
+    let position = |change: &str, shape: &str| shape.replace('|', " | ").replace('X', change);
     for changes in [HASHES, USAGES, STRUCTURE, ENCODINGS, IRREGULAR] {
-        cross(changes, "X|. .|X|. .|.|X", place);
+        cross(changes, "X|. .|X|. .|.|X", position);
     }
-    cross(USAGES, "X", place);
-    cross(ISSUERS, ".|X|. .|.|X", place);
+    cross(USAGES, "X", position);
+    cross(ISSUERS, ".|X|. .|.|X", position);
     cross(HASHES, KEYS, |hash, key| format!("{hash} | {key}"));
     cross(KEYS, "1.2 1.3", |key, version| format!("{key} tls={version} | ."));
     let dial = |name: &str, host: &str| format!("san={name} host={host} | .");

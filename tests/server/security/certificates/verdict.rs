@@ -20,9 +20,9 @@ use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tempfile::TempDir;
 use test_support::authority::Authority;
-use test_support::etcd::tool;
+use test_support::etcd::etcd_tool;
 use test_support::member::Member;
-use test_support::wait::PATIENCE;
+use test_support::wait::WAIT_TIMEOUT;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, duplex};
 use tokio::net::{TcpStream, UnixListener};
 use tokio::time::{sleep, timeout};
@@ -133,13 +133,13 @@ pub async fn of_etcd(chains: &[Chain]) -> Vec<String> {
     for batch in chains.chunks(CHAINS_PER_ETCD) {
         let (mut as_server, mut ca_file) = (Vec::new(), String::new());
         for chain in batch {
-            let accepted = timeout(PATIENCE, etcdctl_accepts(chain)).await.unwrap();
+            let accepted = timeout(WAIT_TIMEOUT, etcdctl_accepts(chain)).await.unwrap();
             ca_file.extend(accepted.map(|_| chain.ca_file.as_str()));
             as_server.push(accepted);
         }
         let member = Verifier::new();
         std::fs::write(&member.ca, ca_file).unwrap();
-        let (_etcd, addresses) = timeout(PATIENCE, start_etcd(&member)).await.unwrap();
+        let (_etcd, addresses) = timeout(WAIT_TIMEOUT, start_etcd(&member)).await.unwrap();
         for (chain, as_server) in batch.iter().zip(as_server) {
             let Some(as_server) = as_server else {
                 verdicts.push(INVALID_CA_FILE.into());
@@ -149,7 +149,7 @@ pub async fn of_etcd(chains: &[Chain]) -> Vec<String> {
             for address in &addresses {
                 let stream = TcpStream::connect(address).await.unwrap();
                 stream.set_nodelay(true).unwrap();
-                accepted.push(timeout(PATIENCE, member.request(chain, stream)).await.unwrap().is_ok());
+                accepted.push(timeout(WAIT_TIMEOUT, member.request(chain, stream)).await.unwrap().is_ok());
             }
             verdicts.push(letters(accepted));
         }
@@ -163,7 +163,7 @@ struct Process(Child, PathBuf);
 impl Process {
     fn start(program: &str, directory: &Path, arguments: &str) -> Self {
         let log = directory.join("log");
-        let mut command = Command::new(tool(program).expect("etcd's programs are in $KELSON_PEERS"));
+        let mut command = Command::new(etcd_tool(program).expect("etcd's programs are in $KELSON_PEERS"));
         command.env_clear().current_dir(directory).args(arguments.split_whitespace());
         Self(command.stdout(Stdio::null()).stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap(), log)
     }
@@ -204,7 +204,7 @@ async fn etcdctl_accepts(chain: &Chain) -> Option<bool> {
 
 /// Starts etcd, and returns it with its client and peer addresses.
 async fn start_etcd(verifier: &Verifier) -> (Member, [String; 2]) {
-    let program = tool("etcd").expect("etcd's programs are in $KELSON_PEERS");
+    let program = etcd_tool("etcd").expect("etcd's programs are in $KELSON_PEERS");
     let mut etcd = Member::temporary(program, "default")
         .with_current_dir(verifier.directory.path())
         .with_schemes("https", "https")

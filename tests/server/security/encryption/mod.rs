@@ -34,9 +34,9 @@ use crate::helpers::processes::leader;
 use crate::storage::data_files::DATA_FILES;
 
 /// Marker strings in the test's keys and values.
-const NAMES: [&str; 2] = ["hidden-name", "hidden-text"];
+const MARKERS: [&str; 2] = ["hidden-name", "hidden-text"];
 /// Logged when all data has been rewritten with the current key.
-const DONE: &str = "everything on the disk has the current key";
+const ROTATION_DONE: &str = "everything on the disk has the current key";
 
 /// Three keys in the format of `openssl rand -base64 32`.
 const KEYS: [&str; 3] = [
@@ -68,14 +68,14 @@ impl KeyFile {
 }
 
 /// Returns the files under `dir` that contain a key or value in plaintext.
-fn in_clear(dir: &Path) -> Vec<PathBuf> {
+fn plaintext_files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     // The member may delete a directory concurrently.
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();
         if path.is_dir() {
-            found.extend(in_clear(&path));
-        } else if fs::read(&path).is_ok_and(|bytes| is_in_clear(&bytes)) {
+            found.extend(plaintext_files(&path));
+        } else if fs::read(&path).is_ok_and(|bytes| has_plaintext(&bytes)) {
             // A file that was deleted concurrently is skipped.
             found.push(path);
         }
@@ -83,20 +83,20 @@ fn in_clear(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-fn is_in_clear(bytes: &[u8]) -> bool {
+fn has_plaintext(bytes: &[u8]) -> bool {
     const PAGE_BYTES: usize = 4096;
     let is_there = |at: usize| {
         // Skip zero pages, which make up most of a WAL segment.
         let page = &bytes[at..bytes.len().min(at + PAGE_BYTES)];
-        let with_next = &bytes[at..bytes.len().min(at + PAGE_BYTES + NAMES[0].len())];
+        let with_next = &bytes[at..bytes.len().min(at + PAGE_BYTES + MARKERS[0].len())];
         *page != [0; PAGE_BYTES]
-            && NAMES.iter().any(|name| with_next.windows(name.len()).any(|part| part == name.as_bytes()))
+            && MARKERS.iter().any(|name| with_next.windows(name.len()).any(|part| part == name.as_bytes()))
     };
     (0..bytes.len()).step_by(PAGE_BYTES).any(is_there)
 }
 
 /// Returns true if any of `files` is under a directory called `name`.
-fn is_below(files: &[PathBuf], name: &str) -> bool {
+fn any_in_directory(files: &[PathBuf], name: &str) -> bool {
     files.iter().any(|file| file.iter().any(|part| part == name))
 }
 
@@ -107,7 +107,7 @@ async fn write(member: &Member, numbers: std::ops::Range<u32>) {
     }
 }
 
-async fn holds(member: &Member, keys: u32) {
+async fn assert_has_keys(member: &Member, keys: u32) {
     let expected = (0..keys).map(|number| (format!("hidden-name/{number}"), format!("hidden-text {number}")));
     assert_eq!(member.client().all(0).await.unwrap().0, expected.collect());
 }
@@ -124,7 +124,7 @@ fn flags(backups: &Path) -> Vec<String> {
     ["--snapshot-count=10", "--snapshot-log-bytes=1", "--backup-log-interval=50ms", &backups].map(str::to_owned).into()
 }
 
-async fn has_backup(member: &Member, writes: u32) {
+async fn wait_for_backup(member: &Member, writes: u32) {
     until("everything in the backup", async || is_in_backup(member, writes).await).await;
 }
 
@@ -149,30 +149,30 @@ async fn no_plaintext_key_or_value_reaches_disk() {
         member.ready().await;
         write(&member, 0..60).await;
         until("a snapshot", async || member.log().contains("saved snapshot to disk")).await;
-        has_backup(&member, 60).await;
+        wait_for_backup(&member, 60).await;
         member.kill();
-        let found = [in_clear(&member.data), in_clear(&backups)].concat();
+        let found = [plaintext_files(&member.data), plaintext_files(&backups)].concat();
         if !is_encrypted {
             // Control: without encryption, the search finds the markers.
-            for place in ["log", "data", "open-backups"] {
-                assert!(is_below(&found, place), "{place}: {found:?}");
+            for index in ["log", "data", "open-backups"] {
+                assert!(any_in_directory(&found, index), "{index}: {found:?}");
             }
             continue;
         }
         assert_eq!(found, Vec::<PathBuf>::new());
         member.restart();
         member.ready().await;
-        holds(&member, 60).await;
+        assert_has_keys(&member, 60).await;
         // Clients receive a plaintext snapshot, but producing it writes no plaintext to the
         // member's disk.
         let saved = directory.path().join("saved.db");
-        let (is_saved, said) =
+        let (is_saved, printed) =
             run(&["ctl", "snapshot", "save", saved.to_str().unwrap(), "--endpoints", &member.client_url]);
-        assert!(is_saved, "{said}");
+        assert!(is_saved, "{printed}");
         assert!(fs::read(&saved).unwrap().windows(11).any(|part| part == b"hidden-text"));
-        has_backup(&member, 60).await;
+        wait_for_backup(&member, 60).await;
         member.stop().await;
-        assert_eq!([in_clear(&member.data), in_clear(&backups)].concat(), Vec::<PathBuf>::new());
+        assert_eq!([plaintext_files(&member.data), plaintext_files(&backups)].concat(), Vec::<PathBuf>::new());
         let (data, from, flag) = (member.data.to_str().unwrap(), backups.to_str().unwrap(), file.flag());
         for args in [
             &["verify", data][..],
@@ -183,21 +183,21 @@ async fn no_plaintext_key_or_value_reaches_disk() {
         ] {
             let (is_read, refused) = run(args);
             assert!(!is_read && refused.contains("--encryption-key-file"), "{args:?}: {refused}");
-            let (is_read, said) = run(&[args, &[flag.as_str()]].concat());
-            assert!(is_read, "{args:?}: {said}");
+            let (is_read, printed) = run(&[args, &[flag.as_str()]].concat());
+            assert!(is_read, "{args:?}: {printed}");
         }
         let again = directory.path().join("again");
-        let (is_restored, said) =
+        let (is_restored, printed) =
             run(&["backup", "restore", "--from", from, "--data-dir", again.to_str().unwrap(), &flag]);
-        assert!(is_restored && said.contains("60 keys"), "{said}");
-        assert_eq!(in_clear(&again), Vec::<PathBuf>::new());
+        assert!(is_restored && printed.contains("60 keys"), "{printed}");
+        assert_eq!(plaintext_files(&again), Vec::<PathBuf>::new());
     }
 }
 
 #[tokio::test]
 async fn encrypted_data_files_are_compressed_only_on_request() {
     let directory = tempfile::tempdir().unwrap();
-    let (file, value) = (KeyFile::new(directory.path(), &KEYS[..1]), NAMES[1].repeat(20_000));
+    let (file, value) = (KeyFile::new(directory.path(), &KEYS[..1]), MARKERS[1].repeat(20_000));
     for compresses in [false, true] {
         let mut member = Member::new(KELSON, directory.path(), &compresses.to_string()).with_flags(&[file.flag()]);
         if compresses {
@@ -205,18 +205,18 @@ async fn encrypted_data_files_are_compressed_only_on_request() {
         }
         member.start(&initial_cluster([&member]), "new");
         member.ready().await;
-        member.client().put(NAMES[0], &value).await;
+        member.client().put(MARKERS[0], &value).await;
         member.stop().await;
         let files = member.data.join(DATA_FILES).read_dir().unwrap();
         let bytes: usize = files.map(|file| file.unwrap().metadata().unwrap().len() as usize).sum();
         assert!(if compresses { bytes < value.len() / 10 } else { bytes > value.len() }, "{compresses}: {bytes}");
-        assert_eq!(in_clear(&member.data), Vec::<PathBuf>::new());
+        assert_eq!(plaintext_files(&member.data), Vec::<PathBuf>::new());
 
         // Either setting reads the files of the other.
         member = member.with_flags(&[format!("--encryption-compress={}", !compresses)]);
         member.restart();
         member.ready().await;
-        assert!(member.client().get(0, NAMES[0]).await.unwrap().as_ref() == Some(&value));
+        assert!(member.client().get(0, MARKERS[0]).await.unwrap().as_ref() == Some(&value));
     }
 }
 
@@ -231,8 +231,8 @@ async fn snapshot_of_encrypted_data_is_plaintext_only_on_request() {
     member.ready().await;
     write(&member, 0..20).await;
     // Large enough to span several encrypted chunks and several gRPC messages.
-    member.client().put("long", &NAMES[1].repeat(20_000)).await;
-    has_backup(&member, 21).await;
+    member.client().put("long", &MARKERS[1].repeat(20_000)).await;
+    wait_for_backup(&member, 21).await;
     let key = file.flag();
     for (group, source) in [("snapshot", ["--endpoints", &member.client_url]), ("backup", ["--from", &from])] {
         let saved = path(group);
@@ -240,26 +240,26 @@ async fn snapshot_of_encrypted_data_is_plaintext_only_on_request() {
         let [encrypted, clear] = ["encrypted.db", "clear.db"].map(|name| format!("{saved}/{name}"));
         let save = |to: &str, more: &[&str]| run(&[&[group, "save", to], &source[..], more].concat());
 
-        let (is_saved, said) = save(&clear, &[]);
-        assert!(!is_saved && said.contains("--encryption-key-file"), "{group}: {said}");
-        let (is_saved, said) = save(&clear, &[&KeyFile::new(Path::new(&saved), &["none", KEYS[0]]).flag()]);
-        assert!(!is_saved && said.contains("--in-clear"), "{group}: {said}");
+        let (is_saved, printed) = save(&clear, &[]);
+        assert!(!is_saved && printed.contains("--encryption-key-file"), "{group}: {printed}");
+        let (is_saved, printed) = save(&clear, &[&KeyFile::new(Path::new(&saved), &["none", KEYS[0]]).flag()]);
+        assert!(!is_saved && printed.contains("--in-clear"), "{group}: {printed}");
         assert_eq!(fs::read_dir(&saved).unwrap().count(), 1, "nothing but these keys");
 
-        let (is_saved, said) = save(&encrypted, &[&key]);
-        assert!(is_saved && said.contains("The file is encrypted"), "{group}: {said}");
+        let (is_saved, printed) = save(&encrypted, &[&key]);
+        assert!(is_saved && printed.contains("The file is encrypted"), "{group}: {printed}");
         let again = format!("{saved}/again");
-        let (is_restored, said) = run(&["snapshot", "restore", &encrypted, "--data-dir", &again, &key]);
-        assert!(is_restored && said.contains("21 keys"), "{group}: {said}");
-        assert_eq!(in_clear(Path::new(&saved)), Vec::<PathBuf>::new());
-        let (is_read, said) = run(&["snapshot", "status", &encrypted]);
-        assert!(!is_read && said.contains("--encryption-key-file"), "{group}: {said}");
+        let (is_restored, printed) = run(&["snapshot", "restore", &encrypted, "--data-dir", &again, &key]);
+        assert!(is_restored && printed.contains("21 keys"), "{group}: {printed}");
+        assert_eq!(plaintext_files(Path::new(&saved)), Vec::<PathBuf>::new());
+        let (is_read, printed) = run(&["snapshot", "status", &encrypted]);
+        assert!(!is_read && printed.contains("--encryption-key-file"), "{group}: {printed}");
 
         // Reading a backup needs its key. Fetching a snapshot from a member does not.
-        let (is_saved, said) = save(&clear, &["--in-clear", &key]);
-        assert_eq!(is_saved, group == "backup", "{said}");
+        let (is_saved, printed) = save(&clear, &["--in-clear", &key]);
+        assert_eq!(is_saved, group == "backup", "{printed}");
         assert!(is_saved || save(&clear, &["--in-clear"]).0);
-        assert_eq!(in_clear(Path::new(&saved)), [PathBuf::from(&clear)]);
+        assert_eq!(plaintext_files(Path::new(&saved)), [PathBuf::from(&clear)]);
         for look in ["status", "hashkv"] {
             let seen = run(&["snapshot", look, &clear]);
             assert!(seen.0, "{seen:?}");
@@ -286,7 +286,7 @@ async fn wrong_or_missing_key_fails_startup_with_key_id() {
     for lines in [&KEYS[1..2], &["none"]] {
         file.set(lines);
         member.restart();
-        let (code, log) = member.ended().await;
+        let (code, log) = member.wait_for_exit().await;
         assert_ne!(code, Some(0));
         ids.push(missing_key(log.lines().last().unwrap()));
     }
@@ -294,7 +294,7 @@ async fn wrong_or_missing_key_fails_startup_with_key_id() {
     file.set(&[KEYS[1], KEYS[0]]);
     member.restart();
     member.ready().await;
-    holds(&member, 3).await;
+    assert_has_keys(&member, 3).await;
 }
 
 /// Extracts the ID of the missing key from an error message.
@@ -306,16 +306,16 @@ fn missing_key(refusal: &str) -> String {
 }
 
 /// Corrupts a byte in the middle of the WAL, which is followed by acknowledged entries.
-fn damage_log(member: &Member) {
-    const PLACE: usize = 8200;
+fn corrupt_wal(member: &Member) {
+    const OFFSET: usize = 8200;
     let segment = member.data.join("member/log/0000000001.log");
     let mut bytes = fs::read(&segment).unwrap();
-    assert_ne!(bytes[PLACE - 100..PLACE + 100], [0; 200]);
-    bytes[PLACE] ^= 1;
+    assert_ne!(bytes[OFFSET - 100..OFFSET + 100], [0; 200]);
+    bytes[OFFSET] ^= 1;
     fs::write(&segment, bytes).unwrap();
 }
 
-fn damage_keys(member: &Member) {
+fn corrupt_keys(member: &Member) {
     for name in ["keys", "keys.copy"] {
         let path = member.data.join("member").join(name);
         let mut bytes = fs::read(&path).unwrap();
@@ -337,16 +337,16 @@ async fn resync_stays_encrypted_and_is_not_triggered_by_wrong_key() {
     }
     start_all(&mut members).await;
     write(&members[0], 0..60).await;
-    holds(&members[2], 60).await;
+    assert_has_keys(&members[2], 60).await;
     members[2].stop().await;
-    damage_log(&members[2]);
+    corrupt_wal(&members[2]);
     let aside = |member: &Member| member.data.join("member/log/damaged-1");
 
     let mut ids = Vec::new();
     for lines in [&KEYS[..1], &["none"]] {
         files[2].set(lines);
         members[2].restart();
-        let (code, log) = members[2].ended().await;
+        let (code, log) = members[2].wait_for_exit().await;
         assert_ne!(code, Some(0));
         ids.push(missing_key(log.lines().last().unwrap()));
         assert!(!aside(&members[2]).exists(), "{log}");
@@ -355,12 +355,12 @@ async fn resync_stays_encrypted_and_is_not_triggered_by_wrong_key() {
     files[2].set(&KEYS[2..]);
     members[2].restart();
     members[2].ready().await;
-    holds(&members[2], 60).await;
+    assert_has_keys(&members[2], 60).await;
     assert!(aside(&members[2]).exists());
 
     // Losing the data keys counts as corruption, so the member resyncs from its peers.
     members[1].stop().await;
-    damage_keys(&members[1]);
+    corrupt_keys(&members[1]);
     members[1].restart();
     members[1].ready().await;
     assert!(aside(&members[1]).exists());
@@ -371,8 +371,8 @@ async fn resync_stays_encrypted_and_is_not_triggered_by_wrong_key() {
     }
     for member in &mut members[1..] {
         member.ready().await;
-        holds(member, 65).await;
-        assert_eq!(in_clear(&member.data), Vec::<PathBuf>::new());
+        assert_has_keys(member, 65).await;
+        assert_eq!(plaintext_files(&member.data), Vec::<PathBuf>::new());
     }
 }
 
@@ -393,18 +393,18 @@ async fn recover_salvages_encrypted_data_and_fails_on_missing_key() {
     member.ready().await;
     write(&member, 60..65).await;
     member.kill();
-    damage_log(&member);
+    corrupt_wal(&member);
 
     let old = member.data.to_str().unwrap();
     let recover = |name: &str| {
         let new = directory.path().join(name);
-        let (is_made, said) = run(&["recover", old, "--data-dir", new.to_str().unwrap(), &file.flag()]);
-        assert_eq!(new.exists(), is_made, "{said}");
-        (is_made, said)
+        let (is_made, printed) = run(&["recover", old, "--data-dir", new.to_str().unwrap(), &file.flag()]);
+        assert_eq!(new.exists(), is_made, "{printed}");
+        (is_made, printed)
     };
     let starts = async |name: &str| {
         let new = directory.path().join(name);
-        assert_eq!(in_clear(&new), Vec::<PathBuf>::new());
+        assert_eq!(plaintext_files(&new), Vec::<PathBuf>::new());
         let new = new.to_str().unwrap();
         let recovered = Member::on_data_dir(KELSON, new).with_flags(&[&file.flag()]).started().await;
         recovered.connect().await.all_at(0).await.unwrap().count
@@ -419,29 +419,29 @@ async fn recover_salvages_encrypted_data_and_fails_on_missing_key() {
     // The recovered directory uses the new key, and the source is not modified.
     let keys = fs::read(member.data.join("member/keys")).unwrap();
     file.set(&[KEYS[1], KEYS[0]]);
-    let (is_made, said) = recover("whole");
-    assert!(is_made && said.starts_with("corrupt: ") && said.contains("\nNo data loss detected"), "{said}");
+    let (is_made, printed) = recover("whole");
+    assert!(is_made && printed.starts_with("corrupt: ") && printed.contains("\nNo data loss detected"), "{printed}");
     assert_eq!(fs::read(member.data.join("member/keys")).unwrap(), keys);
     file.set(&KEYS[1..2]);
     assert_eq!(starts("whole").await, 65);
 
     // Data files embed their own data key. Everything else is lost with the data keys, and the loss
     // is reported.
-    damage_keys(&member);
+    corrupt_keys(&member);
     let (is_made, wrong) = recover("wrong");
     assert!(!is_made);
     assert_eq!(missing_key(&no_flag), missing_key(&wrong));
     file.set(&KEYS[..1]);
-    let (is_made, said) = recover("part");
-    assert!(is_made && said.contains("LOST: every revision from "), "{said}");
+    let (is_made, printed) = recover("part");
+    assert!(is_made && printed.contains("LOST: every revision from "), "{printed}");
     let left = starts("part").await;
-    assert!((1..=60).contains(&left) && said.contains(&format!(" {left} key")), "{left}: {said}");
+    assert!((1..=60).contains(&left) && printed.contains(&format!(" {left} key")), "{left}: {printed}");
 }
 
 /// Returns the key named by the latest completed rotation since the member started.
-fn renewed_with(member: &Member) -> Option<String> {
+fn rotated_key(member: &Member) -> Option<String> {
     let log = member.log();
-    let (_, key) = log.lines().rfind(|line| line.contains(DONE))?.split_once("\"key\":\"")?;
+    let (_, key) = log.lines().rfind(|line| line.contains(ROTATION_DONE))?.split_once("\"key\":\"")?;
     Some(key.split('"').next()?.to_owned())
 }
 
@@ -453,13 +453,13 @@ async fn encryption_is_enabled_rotated_and_disabled_online() {
     member.ready().await;
     write(&member, 0..50).await;
     member.stop().await;
-    assert_ne!(in_clear(&member.data), Vec::<PathBuf>::new());
+    assert_ne!(plaintext_files(&member.data), Vec::<PathBuf>::new());
 
     let file = KeyFile::new(directory.path(), &KEYS[..1]);
     // Read-only tools must not enable encryption, because the next start may have no key.
     for tool in ["verify", "inspect"] {
-        let (is_done, said) = run(&[tool, member.data.to_str().unwrap(), &file.flag()]);
-        assert!(is_done && !member.data.join("member/keys").exists(), "{tool}: {said}");
+        let (is_done, printed) = run(&[tool, member.data.to_str().unwrap(), &file.flag()]);
+        assert!(is_done && !member.data.join("member/keys").exists(), "{tool}: {printed}");
     }
     member = member.with_flags(&[file.flag()]);
     // Kill the member at several points of the conversion. Each start resumes it.
@@ -471,31 +471,31 @@ async fn encryption_is_enabled_rotated_and_disabled_online() {
     member.restart();
     member.ready().await;
     write(&member, 50..60).await;
-    until("no plaintext file", async || in_clear(&member.data).is_empty()).await;
+    until("no plaintext file", async || plaintext_files(&member.data).is_empty()).await;
     until("no bytes to be left", async || metric(&member, "kelson_encryption_outdated_bytes").await == Some(0.0)).await;
-    holds(&member, 60).await;
+    assert_has_keys(&member, 60).await;
 
     // Rotation completes even without writes.
-    until("the first key everywhere", async || renewed_with(&member).is_some()).await;
-    let first = renewed_with(&member);
+    until("the first key everywhere", async || rotated_key(&member).is_some()).await;
+    let first = rotated_key(&member);
     file.set(&[KEYS[1], KEYS[0]]);
-    until("the second key everywhere", async || renewed_with(&member) != first).await;
+    until("the second key everywhere", async || rotated_key(&member) != first).await;
     file.set(&KEYS[1..2]);
     member.kill();
     member.restart();
     member.ready().await;
-    holds(&member, 60).await;
-    assert_eq!(in_clear(&member.data), Vec::<PathBuf>::new());
+    assert_has_keys(&member, 60).await;
+    assert_eq!(plaintext_files(&member.data), Vec::<PathBuf>::new());
     member.stop().await;
 
     file.set(&["none", KEYS[1]]);
     member.restart();
-    until("all files to be decrypted", async || renewed_with(&member).as_deref() == Some("none")).await;
+    until("all files to be decrypted", async || rotated_key(&member).as_deref() == Some("none")).await;
     write(&member, 60..65).await;
     member.stop().await;
-    let (is_whole, said) = run(&["verify", member.data.to_str().unwrap()]);
-    assert!(is_whole, "no key is needed any more: {said}");
-    assert!(is_below(&in_clear(&member.data), "log"));
+    let (is_whole, printed) = run(&["verify", member.data.to_str().unwrap()]);
+    assert!(is_whole, "no key is needed any more: {printed}");
+    assert!(any_in_directory(&plaintext_files(&member.data), "log"));
 }
 
 /// An embedded member has no index, so the rotation must not wait for one.
@@ -509,9 +509,9 @@ async fn embedded_member_rotates_its_key() {
         ..kelson::Config::embedded(&data)
     };
     let server = kelson::Server::start(config.clone()).await.unwrap();
-    server.client().put("hidden-name/snapshot", NAMES[1]).await.unwrap();
+    server.client().put("hidden-name/snapshot", MARKERS[1]).await.unwrap();
     server.node().snapshot_now().await.unwrap();
-    server.client().put("hidden-name/wal", NAMES[1]).await.unwrap();
+    server.client().put("hidden-name/wal", MARKERS[1]).await.unwrap();
     let cipher = server.node().storage().wal.cipher().unwrap().clone();
     let first = cipher.current_id();
     file.set(&[KEYS[1], KEYS[0]]);
@@ -522,10 +522,10 @@ async fn embedded_member_rotates_its_key() {
 
     file.set(&KEYS[1..2]);
     let server = kelson::Server::start(config).await.unwrap();
-    let found = server.client().get_prefix(NAMES[0]).await.unwrap();
-    assert!(found.len() == 2 && found.iter().all(|found| found.value == NAMES[1]), "{found:?}");
+    let found = server.client().get_prefix(MARKERS[0]).await.unwrap();
+    assert!(found.len() == 2 && found.iter().all(|found| found.value == MARKERS[1]), "{found:?}");
     server.shutdown().await;
-    assert_eq!(in_clear(&data), Vec::<PathBuf>::new());
+    assert_eq!(plaintext_files(&data), Vec::<PathBuf>::new());
 }
 
 #[tokio::test]
@@ -556,9 +556,9 @@ async fn snapshot_transfer_works_between_members_with_different_keys() {
     }
     members[away].restart();
     members[away].ready().await;
-    holds(&members[away], 80).await;
+    assert_has_keys(&members[away], 80).await;
     for member in &members {
-        assert_eq!(in_clear(&member.data), Vec::<PathBuf>::new());
+        assert_eq!(plaintext_files(&member.data), Vec::<PathBuf>::new());
     }
     assert!(members[away].log().contains("received and saved database snapshot"), "it was sent one");
 }
@@ -593,36 +593,36 @@ async fn new_leader_continues_timeline_encrypted_with_another_key() {
     let (_, catalogue) = kelson::internal::backup::open(from, &Encryption::default()).unwrap();
     assert_eq!(catalogue.timelines.len(), 1, "{catalogue:#?}");
     let all = KeyFile::new(directory.path(), &KEYS).flag();
-    let (is_whole, said) = run(&["backup", "verify", "--from", from, &all]);
-    assert!(is_whole && said.contains("all are intact"), "{said}");
+    let (is_whole, printed) = run(&["backup", "verify", "--from", from, &all]);
+    assert!(is_whole && printed.contains("all are intact"), "{printed}");
 }
 
 /// A mock KMS plugin that "encrypts" by inverting bits and annotates the result with its key ID.
 struct Plugin {
     key_id: String,
     /// If set, `Encrypt` blocks until it is released.
-    held: Option<Arc<Held>>,
+    held: Option<Arc<BlockedCall>>,
 }
 
 /// State of a blocked `Encrypt` call.
 #[derive(Default)]
-struct Held {
+struct BlockedCall {
     is_asked: AtomicBool,
     was_given_up: AtomicBool,
     release: Notify,
 }
 
 /// Drop guard that records that the caller cancelled the call.
-struct Waiting<'a>(&'a Held);
+struct CancelGuard<'a>(&'a BlockedCall);
 
-impl Drop for Waiting<'_> {
+impl Drop for CancelGuard<'_> {
     fn drop(&mut self) {
         self.0.was_given_up.store(true, Ordering::Release);
     }
 }
 
 impl Plugin {
-    fn turn(bytes: &[u8]) -> Vec<u8> {
+    fn invert_bits(bytes: &[u8]) -> Vec<u8> {
         bytes.iter().map(|byte| !byte).collect()
     }
 
@@ -662,11 +662,11 @@ impl KeyManagementService for Plugin {
     async fn encrypt(&self, request: Request<EncryptRequest>) -> Result<Response<EncryptResponse>, Status> {
         if let Some(held) = &self.held {
             held.is_asked.store(true, Ordering::Release);
-            let waiting = Waiting(held);
+            let waiting = CancelGuard(held);
             held.release.notified().await;
             std::mem::forget(waiting);
         }
-        let ciphertext = Self::turn(&request.into_inner().plaintext).into();
+        let ciphertext = Self::invert_bits(&request.into_inner().plaintext).into();
         let annotations = [("kms.example.org".to_owned(), self.key_id.clone().into())].into();
         Ok(Response::new(EncryptResponse { ciphertext, key_id: self.key_id.clone(), annotations }))
     }
@@ -676,7 +676,7 @@ impl KeyManagementService for Plugin {
         if annotations.get("kms.example.org").is_none_or(|kept| *kept != key_id.as_bytes()) {
             return Err(Status::invalid_argument("these are not the annotations"));
         }
-        Ok(Response::new(DecryptResponse { plaintext: Self::turn(&ciphertext).into() }))
+        Ok(Response::new(DecryptResponse { plaintext: Self::invert_bits(&ciphertext).into() }))
     }
 }
 
@@ -694,10 +694,10 @@ async fn kms_is_required_only_at_startup() {
     until("it to miss the KMS", async || member.log().contains("cannot refresh the keys")).await;
     write(&member, 5..10).await;
     member.kill();
-    assert_eq!(in_clear(&member.data), Vec::<PathBuf>::new());
+    assert_eq!(plaintext_files(&member.data), Vec::<PathBuf>::new());
 
     member.restart();
-    let (code, log) = member.ended().await;
+    let (code, log) = member.wait_for_exit().await;
     assert_ne!(code, Some(0));
     let last = log.lines().last().unwrap();
     assert!(last.contains("kms.sock") && last.contains("key first"), "{last}");
@@ -705,18 +705,18 @@ async fn kms_is_required_only_at_startup() {
     let plugin = Plugin::start(&socket, "first");
     member.restart();
     member.ready().await;
-    holds(&member, 10).await;
+    assert_has_keys(&member, 10).await;
     drop(plugin);
     // A slow KMS must not block writes.
-    let held = Arc::new(Held::default());
+    let held = Arc::new(BlockedCall::default());
     let _plugin = Plugin { key_id: "second".to_owned(), held: Some(held.clone()) }.serve(&socket);
     until("a new data key", async || held.is_asked.load(Ordering::Acquire)).await;
     write(&member, 9..10).await;
     assert!(!held.was_given_up.load(Ordering::Acquire), "the write has waited for the KMS");
     held.release.notify_one();
-    until("everything to be written anew", async || renewed_with(&member).is_some()).await;
+    until("everything to be rewritten", async || rotated_key(&member).is_some()).await;
     member.kill();
     member.restart();
     member.ready().await;
-    holds(&member, 10).await;
+    assert_has_keys(&member, 10).await;
 }

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use test_support::member::{Member, initial_cluster, start_all};
 use test_support::wait::until;
 
-use super::{KEYS, KeyFile, NAMES, damage_log, in_clear, run, write};
+use super::{KEYS, KeyFile, MARKERS, corrupt_wal, plaintext_files, run, write};
 use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
-use crate::helpers::dataset::{Seen, StoreClient};
+use crate::helpers::dataset::{StoreClient, StoreState};
 use crate::helpers::processes::leader;
 use crate::storage::data_files::INDEX;
 
@@ -19,13 +19,13 @@ fn client(member: &Member) -> StoreClient {
     StoreClient(member.route.channel(&member.client_url))
 }
 
-/// Writes history, leases, a compaction, and values that `in_clear` finds, one of them long.
+/// Writes history, leases, a compaction, and values that `plaintext_files` finds, one of them long.
 async fn fill(member: &Member) {
     write(member, 0..60).await;
     let client = client(member);
-    client.put("hidden-name/long", NAMES[1].repeat(20_000).as_bytes(), 0).await;
+    client.put("hidden-name/long", MARKERS[1].repeat(20_000).as_bytes(), 0).await;
     client.fill().await;
-    client.goes_on_behind(client.see().await.revision).await;
+    client.assert_continues_after(client.read_state().await.revision).await;
 }
 
 fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -70,12 +70,12 @@ async fn a_resync_installs_a_snapshot_under_the_members_current_key() {
     for member in &members {
         until("the WAL is purged", async || member.log().contains("compacted Raft logs")).await;
     }
-    let expected = client(&members[healthy]).see().await;
+    let expected = client(&members[healthy]).read_state().await;
 
-    let corruptions: [fn(&Member); 2] = [damage_log, |member| corrupt_files(&member.data.join("member/state"))];
+    let corruptions: [fn(&Member); 2] = [corrupt_wal, |member| corrupt_files(&member.data.join("member/state"))];
     for (offset, corrupt) in (1..).zip(corruptions) {
-        let place = (healthy + offset) % members.len();
-        let (member, file) = (&mut members[place], &key_files[place]);
+        let position = (healthy + offset) % members.len();
+        let (member, file) = (&mut members[position], &key_files[position]);
         member.stop().await;
         corrupt(member);
         let key_list = member.data.join("member/keys");
@@ -83,7 +83,7 @@ async fn a_resync_installs_a_snapshot_under_the_members_current_key() {
         file.set(&[KEYS[offset], KEYS[0]]);
         member.restart();
         member.ready().await;
-        assert!(client(member).see().await == expected, "corruption {offset}");
+        assert!(client(member).read_state().await == expected, "corruption {offset}");
         let log = member.log();
         let repair = if offset == 1 { r#""from":"http://"# } else { "rewrote a damaged data file" };
         assert!(log.contains(repair), "the state did not come from a peer: {log}");
@@ -97,21 +97,21 @@ async fn a_resync_installs_a_snapshot_under_the_members_current_key() {
         }
         until("the end of the rotation is logged", async || member.log().contains("has the current key")).await;
         member.kill();
-        assert_eq!(in_clear(&member.data), Vec::<PathBuf>::new());
+        assert_eq!(plaintext_files(&member.data), Vec::<PathBuf>::new());
         file.set(&[KEYS[offset]]);
         member.restart();
         member.ready().await;
-        assert!(client(member).see().await == expected, "corruption {offset}, with only the new key");
+        assert!(client(member).read_state().await == expected, "corruption {offset}, with only the new key");
     }
 }
 
 /// Starts a recovered directory, which must be encrypted, and reads everything.
-async fn open_recovered(dir: &Path, flags: &[&str]) -> Seen {
-    assert_eq!(in_clear(dir), Vec::<PathBuf>::new());
+async fn open_recovered(dir: &Path, flags: &[&str]) -> StoreState {
+    assert_eq!(plaintext_files(dir), Vec::<PathBuf>::new());
     let (is_intact, output) = run(&["verify", dir.to_str().unwrap()]);
     assert!(!is_intact && output.contains("--encryption-key-file"), "{output}");
     let member = Member::on_data_dir(KELSON, dir.to_str().unwrap()).with_flags(flags).started().await;
-    member.connect().await.see().await
+    member.connect().await.read_state().await
 }
 
 /// The member is killed right after a key rotation, so its WAL has entries under both keys.
@@ -131,7 +131,7 @@ async fn recover_replays_a_separate_wal_with_two_keys_and_changes_nothing() {
     member.restart();
     member.ready().await;
     write(&member, 60..65).await;
-    let expected = client(&member).see().await;
+    let expected = client(&member).read_state().await;
     member.kill();
     // The rotation replaces the index, so the kill can leave it missing or empty.
     let index = member.data.join(INDEX);
@@ -157,7 +157,7 @@ async fn recover_encrypts_what_it_reads_from_an_unencrypted_member() {
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     fill(&member).await;
-    let expected = client(&member).see().await;
+    let expected = client(&member).read_state().await;
     member.kill();
     let before = files(&member.data);
 

@@ -21,7 +21,7 @@ const TRIES_MAX: usize = 3;
 
 /// What the other two members of three do while the operator works on one, the victim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Scene {
+enum Scenario {
     /// They keep serving.
     Serving,
     /// They stop and start with the victim.
@@ -130,9 +130,9 @@ impl Cluster<'_> {
         let needs_witness = matches!(action, Action::SwapMember | Action::DeleteMember | Action::RestoreOne);
         // Such a member exits only once both others contradict it, and is never repaired from them.
         let is_other_history = action == Action::SwapMember && self.copies[copy].history != self.history;
-        let scenes = [Scene::Serving, Scene::WitnessDiesLater, Scene::AllDown, Scene::WitnessDiesFirst];
+        let scenes = [Scenario::Serving, Scenario::WitnessDiesLater, Scenario::AllDown, Scenario::WitnessDiesFirst];
         let scene =
-            if is_single { Scene::AllDown } else { self.random.pick(&scenes[..if needs_witness { 2 } else { 4 }]) };
+            if is_single { Scenario::AllDown } else { self.random.pick(&scenes[..if needs_witness { 2 } else { 4 }]) };
         // A killed member of an earlier release has no record of where its WAL ended.
         let hides_old_wal = self.program == Program::Former && matches!(action, Action::SwapFile | Action::StaleWalDir);
         let kill = action == Action::Kill || action != Action::Stop && self.random.percent(50) && !hides_old_wal;
@@ -166,33 +166,33 @@ impl Cluster<'_> {
         Ok(outcome)
     }
 
-    fn take_down(&mut self, victim: usize, scene: Scene, kill: bool) -> Result {
+    fn take_down(&mut self, victim: usize, scene: Scenario, kill: bool) -> Result {
         let (witness, third) = ((victim + 1) % 3, (victim + 2) % 3);
         match scene {
-            Scene::AllDown => self.stop(self.all(), kill),
-            Scene::Serving => {
+            Scenario::AllDown => self.stop(self.all(), kill),
+            Scenario::Serving => {
                 self.stop([victim], kill)?;
                 self.write()?;
                 self.settle()
             }
-            Scene::WitnessDiesLater | Scene::WitnessDiesFirst => {
+            Scenario::WitnessDiesLater | Scenario::WitnessDiesFirst => {
                 self.stop([third], true)?;
                 self.write()?;
                 self.stop([victim], kill)?;
-                self.stop((scene == Scene::WitnessDiesFirst).then_some(witness), true)
+                self.stop((scene == Scenario::WitnessDiesFirst).then_some(witness), true)
             }
         }
     }
 
-    fn bring_up(&mut self, victim: usize, scene: Scene, expect: Expect, needs_witness: bool) -> Result {
+    fn bring_up(&mut self, victim: usize, scene: Scenario, expect: Expect, needs_witness: bool) -> Result {
         let (witness, third) = ((victim + 1) % 3, (victim + 2) % 3);
         self.start(victim, expect)?;
-        if scene == Scene::WitnessDiesLater {
+        if scene == Scenario::WitnessDiesLater {
             // A member that fetches its state from the others may need both of them.
             if needs_witness { self.settle() } else { self.settle_briefly() }?;
             self.stop((self.starts[victim].outcome == Outcome::Served).then_some(witness), true)?;
         }
-        if matches!(scene, Scene::WitnessDiesLater | Scene::WitnessDiesFirst) {
+        if matches!(scene, Scenario::WitnessDiesLater | Scenario::WitnessDiesFirst) {
             self.start(third, Expect::Serve)?;
             self.settle_briefly()?;
         }
