@@ -190,3 +190,49 @@ fn alarm_and_denial_may_be_reported_in_either_order() {
     assert!(accepts(true, errors::DENIED) && accepts(true, errors::NO_SPACE));
     assert!(!accepts(false, errors::NO_SPACE) && !accepts(true, errors::CORRUPT));
 }
+
+fn anomaly_text(server: &Server) -> &str {
+    let Some(Failure::Anomaly(_, text)) = &server.checker.failure else { panic!("the checker found no anomaly") };
+    text
+}
+
+#[test]
+fn half_applied_transaction_is_shown_with_the_wrong_revision() {
+    let mut server = Server::new();
+    let op = |key: &'static str, lease| {
+        let put = pb::PutRequest { key: key.into(), lease, ..Default::default() };
+        pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
+    };
+    server.serve(&Request::Txn(pb::TxnRequest { success: vec![op("half", 0), op("b", 7)], ..Default::default() }));
+    server.apply(&put("half"));
+    server.serve(&Request::AuthStatus(Default::default()));
+    let text = anomaly_text(&server);
+    for part in ["header.revision: got 2, expected 1", r#"{request_put: {key: "half"}}"#, "must change nothing"] {
+        assert!(text.contains(part), "{text}");
+    }
+}
+
+#[test]
+fn wrong_key_is_shown_with_its_own_writes() {
+    let mut server = Server::new();
+    server.checker.push(&[Server::new().apply(&put("lost"))]);
+    server.apply(&put("instead"));
+    (0..20).for_each(|_| server.serve(&put("unrelated")));
+    server.serve(&Request::Range(pb::RangeRequest { key: "lost".into(), ..Default::default() }));
+    let text = anomaly_text(&server);
+    assert!(text.contains(r#"kvs["lost"]: got nothing"#) && text.contains(r#"KV/Put {key: "lost"}"#), "{text}");
+    assert!(!text.contains("unrelated"), "{text}");
+}
+
+#[test]
+fn server_without_auth_is_checked_on_the_rest() {
+    let mut server = Server { checker: Checker::new(HORIZON).tolerant(), ..Server::new() };
+    let missing = Outcome::Rejected("Unimplemented: unknown service".into());
+    let record = server.record(&server.checker.support.barrier(), missing);
+    server.checker.push(&[record]);
+    server.serve(&put("a"));
+    assert!(server.checker.lacks("Auth/") && server.checker.failure.is_none() && server.checker.differences.is_empty());
+    server.apply(&put("a"));
+    server.serve(&server.checker.support.barrier());
+    assert!(anomaly_text(&server).starts_with("KV/Range on member 0: header.revision: got 3, expected 2"));
+}

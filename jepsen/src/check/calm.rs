@@ -27,7 +27,8 @@ pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
     };
     for op in samples {
         let Some(term) = op.reply().and_then(|reply| Some(reply.member.as_ref()?.term)) else { continue };
-        finding.checked += 1;
+        // A server without Raft has no terms.
+        finding.checked += u64::from(term > 0);
         let Some((before, old)) = terms.insert(op.node, (op, term)) else { continue };
         if term <= old {
             continue;

@@ -49,6 +49,7 @@ pub fn faults(faults: &[Fault], time: u64) -> String {
         let Fault { name, nodes, evidence, .. } = fault;
         match fault.end {
             u64::MAX => format!("since {}: {name} on members {nodes:?}", seconds(fault.start)),
+            end if end == fault.start => format!("{}: {name} on members {nodes:?}: {evidence}", seconds(end)),
             end => format!("{} to {}: {name} on members {nodes:?}: {evidence}", seconds(fault.start), seconds(end)),
         }
     };
@@ -65,14 +66,14 @@ fn seconds(nanoseconds: u64) -> String {
 }
 
 fn line(op: &Op) -> String {
-    let arguments = Value::of(&op.request).field("in").map(Value::to_string).unwrap_or_default();
+    let arguments = Value::of(&op.request).field(op.request.name()).map(Value::to_string).unwrap_or_default();
     let result = match &op.outcome {
         Outcome::Ok { out } => Value::of(out).to_string(),
         Outcome::Fail { err } => format!("error \"{}: {}\"", err.code, err.msg),
         Outcome::Info { err } => format!("indeterminate ({}: {})", err.code, err.msg),
     };
     let time = format!("{} to {}", seconds(op.start), seconds(op.end));
-    format!("#{} ({time}, member {}) {} {arguments} => {result}", op.id, op.node, op.request.name())
+    format!("#{} ({time}, member {}) {} {arguments}\n        => {result}", op.id, op.node, op.request.name())
 }
 
 /// Returns the keys and ranges that an operation wrote or may have written.

@@ -197,6 +197,7 @@ impl std::fmt::Display for Finding {
         for (index, anomaly) in self.anomalies.iter().enumerate().take(count) {
             match anomaly.streams.first().filter(|_| anomaly.operations.is_empty()) {
                 Some(stream) => write!(to, "\n    {} [stream {stream}]: {}", anomaly.name, anomaly.text)?,
+                None if anomaly.operations.is_empty() => write!(to, "\n    {}: {}", anomaly.name, anomaly.text)?,
                 None => write!(to, "\n    {} {:?}: {}", anomaly.name, anomaly.operations, anomaly.text)?,
             }
             if index == 0 || to.alternate() {

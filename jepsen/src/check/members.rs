@@ -40,7 +40,8 @@ pub fn check(ops: &[Op], faults: &[Fault]) -> Finding {
         let Some((reply, member)) = op.reply().and_then(|reply| Some((reply, reply.member.as_deref()?))) else {
             continue;
         };
-        finding.checked += 1;
+        // A server without Raft has no terms.
+        finding.checked += u64::from(member.term > 0 || matches!(op.request, Request::HashKv(_)));
         if let Request::HashKv(_) = op.request {
             let at = (member.hash_revision, member.compact_revision);
             let (hash, other) = *hashes.entry(at).or_insert((member.hash, op.id));

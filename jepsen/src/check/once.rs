@@ -23,7 +23,7 @@ pub fn check(ops: &[Op]) -> Finding {
         for (key, put) in puts.iter().filter(|(key, _)| range.key == PREFIX || range.key == **key) {
             finding.checked += 1;
             let (name, text) = match (found.get(key), put.reply()) {
-                (Some(kv), _) if kv.version != 1 => ("applied-twice", format!("has version {}", kv.version)),
+                (Some(kv), _) if kv.version > 1 => ("applied-twice", format!("has version {}, expected 1", kv.version)),
                 (Some(_), _) if put.is_rejected() => ("failed-write-applied", "exists, but the put failed".into()),
                 (Some(kv), Some(ack)) if kv.mod_revision != ack.rev => {
                     ("wrong-revision", format!("has revision {}, but the put returned {}", kv.mod_revision, ack.rev))

@@ -36,6 +36,11 @@ pub fn lack(op: &Op) -> Option<String> {
     let name = match &op.request {
         Request::Api(method) if err.msg.starts_with("unknown service") => method.split('/').next()?,
         Request::Api(method) => method,
+        Request::HashKv(_) => "Maintenance/HashKV",
+        Request::Range(_) => "KV/Range",
+        Request::Put(_) => "KV/Put",
+        Request::Delete(_) => "KV/DeleteRange",
+        Request::Txn(_) => "KV/Txn",
         request => request.name(),
     };
     let words = if err.msg.is_empty() { &err.code } else { &err.msg };
@@ -73,7 +78,7 @@ mod tests {
             outcome: Outcome::Fail { err },
         };
         let mut history = History { ops: vec![op], ..History::default() };
-        assert_eq!(Vec::from_iter(lacks(&history)), ["hash_kv: no hashes"]);
+        assert_eq!(Vec::from_iter(lacks(&history)), ["Maintenance/HashKV: no hashes"]);
         assert!(check(&history).is_none());
         history.plan.version = "etcd Version: 3.7.3, Git SHA: kelson-0.2.0".into();
         assert!(check(&history).is_some_and(|finding| finding.has("unsupported")));

@@ -36,6 +36,8 @@ const RESPONSE_BYTES_MAX: usize = 1 << 30;
 const PING_INTERVAL: Duration = Duration::from_secs(6);
 /// The connection is closed if a ping is not acknowledged within this time.
 const PING_DEADLINE: Duration = Duration::from_secs(3);
+/// The end of a scan to the last key. kine returns nothing for a range with an open end.
+const LAST_KEY: [u8; 32] = [0xff; 32];
 /// Page size of a full scan.
 const PAGE_KEYS: i64 = 2000;
 /// The error text for an exhausted quota. The write that exhausts the quota also gets this error,
@@ -272,7 +274,7 @@ impl Client {
         loop {
             let request = pb::RangeRequest {
                 key: from.clone(),
-                range_end: bytes_of(end),
+                range_end: if end == "\0" { Bytes::from_static(&LAST_KEY) } else { bytes_of(end) },
                 limit: PAGE_KEYS,
                 revision: at,
                 ..Default::default()

@@ -33,7 +33,7 @@ pub enum Value {
 }
 
 impl Value {
-    /// Converts an item of a history, with the field names of its JSON form.
+    /// Converts an item of a history.
     pub fn of(item: &impl Serialize) -> Self {
         Self::of_json(serde_json::to_value(item).expect("a history has a JSON form"))
     }
@@ -47,7 +47,17 @@ impl Value {
             Json::String(text) => Self::Bytes(text.into_bytes()),
             Json::Array(items) => Self::List(items.into_iter().map(Self::of_json).collect()),
             Json::Object(fields) => {
-                let mut fields: Vec<_> = fields.into_iter().map(|(name, json)| (name, Self::of_json(json))).collect();
+                // A request is shown as its name and its arguments.
+                if let (Some(Json::String(name)), Some(arguments)) = (fields.get("f"), fields.get("in")) {
+                    return Self::Message(vec![(name.clone(), Self::of_json(arguments.clone()))]);
+                }
+                // A lone field is a variant, such as the target of a comparison.
+                let is_variant = fields.len() == 1 && !fields.contains_key("rev");
+                let set = fields
+                    .into_iter()
+                    .filter(|(_, json)| is_variant || !(json.is_null() || *json == 0 || json.as_bool() == Some(false)));
+                let mut fields: Vec<_> =
+                    set.map(|(name, json)| (api_name(&name).to_owned(), Self::of_json(json))).collect();
                 fields.sort_by_key(|(name, _)| (name != "key", name == "failure"));
                 Self::Message(fields)
             }
@@ -76,6 +86,19 @@ impl Value {
                 .collect(),
             _ => Vec::new(),
         }
+    }
+}
+
+/// Returns etcd's name for a field that the history abbreviates.
+fn api_name(name: &str) -> &str {
+    match name {
+        "create" => "create_revision",
+        "mod" => "mod_revision",
+        "rev" => "revision",
+        "prev" => "prev_kv",
+        "replies" => "responses",
+        "del" => "deleted",
+        name => name,
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::schedule::{FaultCategory, FaultTarget, Kind, Step};
-use super::{HARNESS, Nemesis, SILENT, UNSUPPORTED_PREFIX, Windows};
+use super::{HARNESS, Nemesis, SILENT, Windows};
 use crate::cluster::Cluster;
 use crate::rng::Rng;
 
@@ -90,6 +90,17 @@ pub(super) async fn offload<T: Send + 'static>(call: impl FnOnce() -> T + Send +
     Ok(tokio::task::spawn_blocking(call).await?)
 }
 
+/// Replaces the fault's window if the server lacks its RPC, so that no retry can succeed.
+fn skip_if_unsupported(outcome: &anyhow::Result<Outcome>, fault: &Fault<'_>) -> bool {
+    let Some(error) = outcome.as_ref().err().map(|error| format!("{error:#}")) else { return false };
+    let is_unsupported = crate::api::is_unsupported(&error);
+    if is_unsupported {
+        fault.windows.abandon(fault.number);
+        fault.windows.unsupported(fault.step.kind.name(), &error);
+    }
+    is_unsupported
+}
+
 /// A nemesis that executes one lane of a schedule.
 pub struct Lane {
     /// The cluster under test.
@@ -126,16 +137,12 @@ impl Lane {
             Kind::Partition | Kind::Isolate | Kind::Loss | Kind::Slow => fault.inject_network_fault().await,
             Kind::MoveLeader | Kind::Compact | Kind::Defrag | Kind::Snapshot => {
                 let outcome = fault.inject_admin_request().await;
+                if skip_if_unsupported(&outcome, &fault) {
+                    return true;
+                }
                 let had_effect = outcome.as_ref().is_ok_and(|outcome| outcome.effect > 0);
                 match outcome {
                     Ok(outcome) => windows.close_with(number, outcome.evidence, outcome.effect),
-                    Err(error) if error.downcast_ref().is_some_and(crate::client::Error::is_unsupported) => {
-                        windows.abandon(number);
-                        let lack = windows.open(format!("{UNSUPPORTED_PREFIX}{}", step.kind.name()), &[]);
-                        windows.close_with(lack, error.to_string(), 0);
-                        // A retry cannot succeed.
-                        return true;
-                    }
                     // The request was rejected or lost to another fault, so it cannot explain any
                     // anomaly.
                     Err(_) => windows.abandon(number),

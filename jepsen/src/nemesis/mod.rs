@@ -192,6 +192,12 @@ impl Windows {
         self.close(number, text);
     }
 
+    /// Records that the server lacks the RPC for `what`, with its error.
+    pub fn unsupported(&self, what: &str, error: &impl ToString) {
+        let number = self.open(format!("{UNSUPPORTED_PREFIX}{what}"), &[]);
+        self.close_with(number, error.to_string(), 0);
+    }
+
     /// Records a suspected liveness failure that began at `since`, a value of `now`. `name` starts
     /// with [`SUSPECT_PREFIX`].
     pub fn suspect(&self, name: String, nodes: &[u32], since: u64, text: impl Into<String>) {

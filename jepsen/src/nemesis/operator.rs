@@ -36,7 +36,10 @@ impl Fault<'_> {
                 let at = (head - keep.min(head / 2)).min(self.windows.collected());
                 anyhow::ensure!(at > 1, "too few revisions to compact");
                 let outcome = self.windows.send(&client, member, Request::Compact(at)).await;
-                anyhow::ensure!(matches!(outcome, Answered::Ok { .. }), "the compaction was not acknowledged");
+                anyhow::ensure!(
+                    matches!(outcome, Answered::Ok { .. }),
+                    "the compaction was not acknowledged: {outcome:?}"
+                );
                 Ok(Outcome { evidence: format!("compacted to revision {at}"), effect: 1 })
             }
             Kind::Defrag => {
@@ -58,6 +61,7 @@ impl Fault<'_> {
         let member_status = self.cluster.member_status(target).await.context("the transferee does not respond")?;
         self.windows.set_targets(self.number, &[leader, target]);
         if let Err(error) = self.cluster.client(leader, DEADLINE)?.move_leader(member_status.member).await {
+            anyhow::ensure!(!error.is_unsupported(), error);
             // Keep the window: the transfer may still happen, and would otherwise look like an
             // unexplained election.
             return Ok(Outcome { evidence: format!("transfer requested: {error}"), effect: 0 });

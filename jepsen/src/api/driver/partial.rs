@@ -53,6 +53,12 @@ impl Driver {
         None
     }
 
+    /// Returns true once a watch was wrong. The checker reports only the first, and further ones
+    /// could wait in vain for what etcd would send.
+    pub(super) fn skips_watches(&self) -> bool {
+        self.checker.differences.contains_key("Watch/Watch")
+    }
+
     /// Returns true if the scenario would wait for a service that the server lacks.
     pub(super) fn cannot_play(&self, scenario: Scenario) -> bool {
         matches!(scenario, Scenario::Contend)

@@ -123,11 +123,15 @@ impl Driver {
             ..Default::default()
         };
         let (record, mut stream) = self.call("", Request::WatchCreate(create.clone()), self.timeout()).await;
+        let is_rejected = record.is_unsupported();
         self.commit(vec![record])?;
         for step in steps {
             self.send_concurrently("", step).await?;
         }
         self.barrier().await?;
+        if is_rejected || self.skips_watches() {
+            return Some(());
+        }
         self.continue_stream("", &mut stream, Request::WatchEvents(create)).await.map(drop)
     }
 

@@ -9,13 +9,16 @@ const ADDED: [usize; 12] = [0, 0, 0, 0, 1, 1, 1, 2, 2, 3, 5, 16];
 impl Driver {
     /// Runs one stream, which stays open for about `watched` other requests.
     pub(super) async fn watch(&mut self, user: &str, first: pb::WatchCreateRequest, watched: usize) -> Option<()> {
+        if self.skips_watches() {
+            return Some(());
+        }
         let user = self.log_in(user).await?;
         let (record, mut stream) = self.call(user, Request::WatchCreate(first.clone()), self.timeout()).await;
         let mut open = Vec::from_iter(created(first.clone(), &record.outcome));
         self.commit(vec![record])?;
         // A late compaction or permission change would race with the delivery of events.
         let is_certain = self.unrevisioned_writes() == 0;
-        if is_certain && watched > 0 && !open.is_empty() {
+        if is_certain && watched > 0 && !self.skips_watches() && !open.is_empty() {
             for _ in 0..self.generator.random().pick(&ADDED) {
                 self.watched_requests(1).await?;
                 let create = self.generator.added_watch(&first);
@@ -36,10 +39,10 @@ impl Driver {
         let (compacted, revision) = (self.checker.model().store.compacted, self.checker.model().store.revision());
         open.sort_by_key(|create| (compacted..=revision).contains(&create.start_revision));
         for create in open {
-            if create.start_revision <= revision {
+            if create.start_revision <= revision && !self.skips_watches() {
                 self.continue_stream(user, &mut stream, Request::WatchEvents(create.clone())).await?;
             }
-            if is_certain {
+            if is_certain && !self.skips_watches() {
                 self.continue_stream(user, &mut stream, cancel(&create)).await?;
             }
         }

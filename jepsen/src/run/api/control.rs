@@ -34,6 +34,10 @@ impl Run {
                 Err(Error::Contract(text)) => {
                     return Err(fail(&self.windows, &format!("invalid {what}"), member, text));
                 }
+                Err(error) if error.is_unsupported() && !self.is_kelson => {
+                    self.windows.unsupported(what, &error);
+                    return Err(anyhow::Error::from(error).context(format!("the server lacks the RPC for a {what}")));
+                }
                 Err(_) if started.elapsed() < WAIT_MAX => sleep(POLL_INTERVAL).await,
                 Err(error) => return Err(self.suspect(&format!("no {what}"), &[member], since, &error.to_string())),
             }
@@ -66,6 +70,13 @@ impl Run {
                 {
                     break;
                 }
+            }
+            if let Some(Err(error)) = &last_attempt
+                && error.is_unsupported()
+            {
+                self.windows.abandon(window);
+                self.windows.unsupported(Kind::MoveLeader.name(), error);
+                return Ok(());
             }
             sleep(POLL_INTERVAL).await;
         }

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use super::{Medium, REQUEST_DEADLINE, Run, millis};
-use crate::api::{Checker, Driver, Failure, Scenario, over_channels};
+use crate::api::{Checker, Driver, Failure, Outcome, Response, Scenario, over_channels};
 use crate::check::{Kind, Violation, context};
 use crate::client::Client;
 use crate::cluster::LOW_BCRYPT_COST;
@@ -70,7 +70,17 @@ impl Run {
         }
         let history =
             History { ops: operations(&driver.history).collect(), api: driver.history, faults, ..History::default() };
-        self.api_writes = history.ops.iter().filter(|op| op.request.may_put() && op.reply().is_some()).count() as u64;
+        self.api_totals.writes_acknowledged =
+            history.ops.iter().filter(|op| op.request.may_put() && op.reply().is_some()).count() as u64;
+        for record in history.api.iter().flatten() {
+            match &record.outcome {
+                Outcome::Ok(Response::WatchEvents(watch)) => {
+                    self.api_totals.events_checked += watch.events.len() as u64
+                }
+                Outcome::Indeterminate(_) => self.api_totals.unknown += 1,
+                _ => {}
+            }
+        }
         Gaps::of(&history).merge_into(&mut self.gaps);
         let finding = crate::check::api::finding(&driver.checker);
         for anomaly in &finding.anomalies {

@@ -19,7 +19,7 @@ use anyhow::Context;
 use tokio::task::JoinSet;
 
 use crate::chaosfs::{self, ChaosFs, Cut, Directories, TornPages};
-use crate::check::durability::Ledger;
+use crate::check::durability::{Ledger, Totals};
 use crate::check::{Kind, Violation, context};
 use crate::client::{Client, Error};
 use crate::history::Operation;
@@ -155,8 +155,8 @@ struct Run {
     reports: Vec<CutReport>,
     violations: Vec<Violation>,
     compacted: i64,
-    /// Acknowledged puts of the `api` workload.
-    api_writes: u64,
+    /// The puts, indeterminate requests and events of the `api` workload.
+    api_totals: Totals,
     /// The parts of the API that no round has exercised.
     gaps: Option<Gaps>,
     is_kelson: bool,
@@ -192,7 +192,7 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
         reports: Vec::new(),
         violations: Vec::new(),
         compacted: 0,
-        api_writes: 0,
+        api_totals: Totals::default(),
         gaps: None,
         is_kelson: options.template.is_kelson(),
         has_leases: true,
@@ -426,7 +426,9 @@ impl Run {
     fn summary(&self, failure: Option<String>) -> Summary {
         let sum = |of: fn(&CutReport) -> u64| self.reports.iter().chain([&self.creation]).map(of).sum::<u64>();
         let mut totals = self.ledger.totals();
-        totals.writes_acknowledged += self.api_writes;
+        totals.writes_acknowledged += self.api_totals.writes_acknowledged;
+        totals.unknown += self.api_totals.unknown;
+        totals.events_checked += self.api_totals.events_checked;
         let pages_lost = sum(|report| report.pages_lost);
         let cut = self.options.power.map(|_| pages_lost);
         let why = inconclusive_reason(cut, self.reports.len() as u64, totals.writes_acknowledged);

@@ -7,6 +7,7 @@ use anyhow::Context;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use crate::api::BUILT_IN_KEYS;
 use crate::chaosfs::{ChaosFs, Directories};
 use crate::check::durability::Ledger;
 use crate::client::Client;
@@ -165,6 +166,13 @@ impl Fixture {
         let client = client.clone().with_deadline(OBSERVER_DEADLINE);
         Ok(match observe(&client, &ledger, 0, || self.now()).await {
             Ok(seen) => {
+                if !self.template.is_kelson() {
+                    let mut built_in = seen.state.clone();
+                    built_in.retain(|kv| BUILT_IN_KEYS.contains(&kv.key.as_str()));
+                    ledger =
+                        Ledger::starting_with(&built_in, built_in.iter().map(|kv| kv.mod_revision).max().unwrap_or(1));
+                    ledger.lacks_versions = seen.state.iter().all(|kv| kv.version == 0);
+                }
                 let violations = ledger.judge(&self.operations, &seen);
                 violations.first().map(|first| {
                     format!(

@@ -1,6 +1,8 @@
 //! Explains a response that the model did not predict: the differing fields, the request, and the
 //! earlier writes to the same keys, leases, users or roles. The checker calls it.
 
+mod txn;
+
 use std::collections::VecDeque;
 
 use pb::request_op::Request as Op;
@@ -21,6 +23,8 @@ const RELATED_MAX: usize = 6;
 const LAST_WRITES: usize = 4;
 /// Maximum number of changed keys shown per write.
 const CHANGES_MAX: usize = 4;
+/// Maximum number of lines that show how a transaction must run.
+const EVALUATION_LINES_MAX: usize = 30;
 /// The fields that name a lease, a user or a role.
 const NAMES: [&str; 5] = ["ID", "lease", "name", "user", "role"];
 /// Words in a difference, and the methods that can cause such a difference.
@@ -77,13 +81,26 @@ impl Trail {
         if found.len() > DIFFERENCES_MAX {
             lines.push(format!("and {} more differences", found.len() - DIFFERENCES_MAX));
         }
-        lines.push(format!("request:  {} {}", record.origin(), record.request));
+        let events = expected_events(record, model);
+        let mut subjects = subjects(record, found.first(), &summary, model);
+        if found.first().is_some_and(|first| first.key.is_none() && first.path != "succeeded") {
+            subjects.extend(events.iter().take(CHANGES_MAX).map(key_of));
+        }
+        lines.push(format!("request:  {} {}", record.origin(), txn::brief(&record.request, &subjects)));
         lines.push(format!("got:      {}", record.outcome));
         lines.push(format!("expected: {expected}"));
+        if !events.is_empty() {
+            lines.push(format!("the request should {}", changes(&events, &subjects)));
+        }
+        if let Request::Txn(request) = &record.request {
+            lines.push(format!("at revision {}, the transaction must run like this:", model.store.revision()));
+            let mut steps = txn::evaluation(request, model).into_iter();
+            lines.extend(steps.by_ref().take(EVALUATION_LINES_MAX).map(|step| format!("  {step}")));
+            lines.extend(steps.next().map(|_| "  and so on".into()));
+        }
         let others = step.iter().filter(|other| other.id != record.id);
         lines.extend(others.take(RELATED_MAX).map(|other| format!("in flight at the same time: {other}")));
 
-        let subjects = subjects(record, found.first(), &summary, model);
         let mut related = Vec::new();
         if let (Some(got), Outcome::Ok(expected)) = (record.revision(), expected)
             && summary.starts_with("header.revision")
@@ -117,14 +134,14 @@ impl Trail {
             let is_lost = |write: &&Write| !write.events.is_empty() && write.record.revision() > Some(got);
             return (note, writes.filter(is_lost).take(RELATED_MAX).collect());
         }
-        let cause = match got > expected {
-            true => {
-                "a request changed the store although it was rejected or should change nothing, or a write was applied twice"
-            }
-            false => "a write did not change the store although it should",
-        };
-        let note =
-            format!("The store's revision was still right ({revision}) in #{confirmed_by}. Since then, {cause}.");
+        let before = format!("The store's revision was still right ({revision}) in #{confirmed_by}.");
+        if got < expected {
+            return (format!("{before} The server then created no revision for a change."), Vec::new());
+        }
+        let note = format!(
+            "{before} Since then, a request changed the store although it was rejected or should change nothing, or \
+             a write was applied twice."
+        );
         (note, writes.take_while(|write| write.record.id >= confirmed_by).take(RELATED_MAX).collect())
     }
 
@@ -150,7 +167,7 @@ impl Trail {
         let (title, writes) = match related {
             [] if last.is_empty() => return vec!["No write preceded it.".into()],
             [] => ("the last writes before it, oldest first:", &last[..]),
-            _ => ("the writes that led to it, oldest first:", related),
+            _ => ("the related writes before it, oldest first:", related),
         };
         [title.to_owned()].into_iter().chain(writes.iter().rev().flat_map(|write| write.lines(subjects))).collect()
     }
@@ -182,19 +199,17 @@ impl Write {
     }
 
     fn lines(&self, subjects: &[Value]) -> [String; 2] {
-        let mut events: Vec<&Event> = self.events.iter().collect();
-        events.sort_by_key(|event| !subjects.contains(&key_of(event)));
-        let mut changes: Vec<String> = events.iter().copied().take(CHANGES_MAX).map(change).collect();
-        if events.len() > CHANGES_MAX {
-            changes.push(format!("and {} more", events.len() - CHANGES_MAX));
-        }
+        let changes = changes(&self.events, subjects);
         let result = match &self.record.outcome {
             Outcome::Ok(response) if changes.is_empty() => format!("ok at revision {}", response.revision()),
-            Outcome::Ok(response) => format!("ok; revision {} should {}", response.revision(), changes.join(", ")),
+            Outcome::Ok(response) => format!("ok; revision {} should {changes}", response.revision()),
             rejected @ Outcome::Rejected(_) => format!("{rejected}, so it must change nothing"),
             other => other.to_string(),
         };
-        [format!("  {} {}", self.record.origin(), self.record.request), format!("      => {result}")]
+        [
+            format!("  {} {}", self.record.origin(), txn::brief(&self.record.request, subjects)),
+            format!("      => {result}"),
+        ]
     }
 }
 
@@ -233,6 +248,24 @@ fn status(outcome: &Outcome) -> String {
 
 fn key_of(event: &Event) -> Value {
     Value::Bytes(event.kv.as_ref().map(|kv| kv.key.to_vec()).unwrap_or_default())
+}
+
+/// Returns the changes that the request makes to `model`.
+fn expected_events(record: &Record, model: &Model) -> Vec<Event> {
+    let mut after = model.clone();
+    let applied = after.apply(&record.user, &record.request, None);
+    applied.map(|_| after.store.changes(model.store.revision() + 1).to_vec()).unwrap_or_default()
+}
+
+/// Describes the events, first those of `subjects`.
+fn changes(events: &[Event], subjects: &[Value]) -> String {
+    let mut events: Vec<&Event> = events.iter().collect();
+    events.sort_by_key(|event| !subjects.contains(&key_of(event)));
+    let mut changes: Vec<String> = events.iter().copied().take(CHANGES_MAX).map(change).collect();
+    if events.len() > CHANGES_MAX {
+        changes.push(format!("and {} more", events.len() - CHANGES_MAX));
+    }
+    changes.join(", ")
 }
 
 fn change(event: &Event) -> String {
