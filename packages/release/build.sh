@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Makes a whole release in packages/release/dist: programs for Linux (x86-64, arm64) and macOS (arm64) with their manual pages and completions, what is inside of them
-# (SBOM), the packages for Python, Node, Go and Java, the image, the chart, and the checksums of all files.
+# (SBOM), the packages for Python, Node, Go and Java, the image, the chart, the fault harness, and the checksums of all files.
 # usage: packages/release/build.sh [--profile PROFILE] [x86_64]
 #        PROFILE: one of Cargo.toml; default dist, which takes long; release takes less
 #        x86_64: leave arm64 and macOS out
@@ -39,6 +39,7 @@ for architecture in $architectures; do
   target=$architecture-unknown-linux-musl
   rustup target add "$target"
   (cd "$root" && cargo zigbuild --locked --bin kelson --target "$target" --profile "$profile" --config "profile.$profile.strip='symbols'")
+  (cd "$root/jepsen" && cargo zigbuild --locked --package jepsen --bin jepsen --target "$target" --target-dir "$root/target" --release --config "profile.release.strip='symbols'")
   programs+=("$root/target/$target/$profile/kelson") targets+=("$target")
 done
 if [ "$architectures" != x86_64 ]; then
@@ -68,6 +69,14 @@ for program in "${programs[@]}"; do
   "$release/sbom.py" "$target" >"$out/$name.cdx.json"
   "$root/packages/python/build.sh" "$scratch/$name/kelson" "$out"
   "$root/packages/node/build.sh" "$scratch/$name/kelson" "$out"
+  if [[ $target = *-linux-* ]]; then
+    harness=kelson-jepsen-${name#kelson-}
+    mkdir "$scratch/$harness"
+    cp -r "$root/target/$target/release/jepsen" "$root/jepsen/wrappers" "$root/LICENSE" "$scratch/THIRD-PARTY-LICENSES" "$scratch/$harness"
+    cp "$root/docs/src/test-a-server.md" "$scratch/$harness/README.md"
+    tar -C "$scratch" --sort=name --owner=0 --group=0 --numeric-owner --mode=go=u-w --mtime=@0 -cf - "$harness" | gzip -9n >"$out/$harness.tar.gz"
+    "$release/sbom.py" "$target" jepsen >"$out/$harness.cdx.json"
+  fi
 done
 "$release/go.py" "$version" "$out/go"
 mvn --quiet --batch-mode --file "$root/packages/java" -Dmaven.test.skip package

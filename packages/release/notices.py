@@ -22,14 +22,14 @@ TOOLCHAIN_FILES = {
 RULE = "=" * 80
 
 
-def crates(targets: list[str]) -> Iterator[tuple[str, str]]:
+def crates(targets: list[str], *workspace: str) -> Iterator[tuple[str, str]]:
     """Yields the name and a licence text of each crate, once per file, including those of vendored code."""
     shipped = set()
     for target in targets:
-        sbom = json.loads(subprocess.check_output([ROOT / "packages/release/sbom.py", target]))
+        sbom = json.loads(subprocess.check_output([ROOT / "packages/release/sbom.py", target, *workspace]))
         shipped |= {(crate["name"], crate["version"]) for crate in sbom["components"]}
     command = ["cargo", "metadata", "--locked", "--format-version=1", *(f"--filter-platform={t}" for t in targets)]
-    for crate in json.loads(subprocess.check_output(command, cwd=ROOT))["packages"]:
+    for crate in json.loads(subprocess.check_output(command, cwd=ROOT.joinpath(*workspace)))["packages"]:
         # A crate without a source is part of this repository.
         if (crate["name"], crate["version"]) not in shipped or not crate["source"]:
             continue
@@ -48,6 +48,7 @@ def main() -> None:
         sys.exit(__doc__)
     texts = [
         *crates(sys.argv[2:]),
+        *crates([target for target in sys.argv[2:] if "linux" in target], "jepsen"),
         *((name, (Path(sys.argv[1]) / path).read_text()) for name, path in TOOLCHAIN_FILES.items()),
         ("The Inter font", (ROOT / "src/api/http/ui/inter.txt").read_text()),
         ("The Kubernetes API schema", "Copyright The Kubernetes Authors. Used under Apache-2.0; see LICENSE."),
@@ -56,7 +57,7 @@ def main() -> None:
     names: dict[str, set[str]] = defaultdict(set)
     for name, text in texts:
         names[text.strip()].add(name)
-    print("kelson includes the following software. Each section names components and gives a text that they share.")
+    print("kelson or jepsen includes the following software. Each section names components and their shared text.")
     for components, text in sorted((sorted(components), text) for text, components in names.items()):
         print("", RULE, *components, RULE, text, sep="\n")
 

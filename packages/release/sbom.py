@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Prints what is in the program as a CycloneDX 1.6 document: every crate with its version, license and checksum.
 
-usage: packages/release/sbom.py TARGET      such as x86_64-unknown-linux-musl
+usage: packages/release/sbom.py TARGET [jepsen]      TARGET is such as x86_64-unknown-linux-musl; jepsen selects the harness
 """
 
 import json
@@ -40,11 +40,12 @@ def component(crate, checksums):
 
 
 def main():
-    if len(sys.argv) != 2 or sys.argv[1].startswith("-"):
+    if len(sys.argv) < 2 or sys.argv[2:] not in ([], ["jepsen"]) or sys.argv[1].startswith("-"):
         sys.exit(__doc__)
+    workspace = ROOT.joinpath(*sys.argv[2:])
     command = ["cargo", "metadata", "--locked", "--format-version=1", f"--filter-platform={sys.argv[1]}"]
-    metadata = json.loads(subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE).stdout)
-    locked = tomllib.loads((ROOT / "Cargo.lock").read_text())["package"]
+    metadata = json.loads(subprocess.run(command, cwd=workspace, check=True, stdout=subprocess.PIPE).stdout)
+    locked = tomllib.loads((workspace / "Cargo.lock").read_text())["package"]
     checksums = {(crate["name"], crate["version"]): crate.get("checksum") for crate in locked}
     inside = reached(metadata["resolve"])
     crates = sorted((crate for crate in metadata["packages"] if crate["id"] in inside), key=lambda crate: crate["id"])

@@ -50,6 +50,14 @@ program() { # program ARCHITECTURE [EMULATOR]: static, and three members that an
   ${2:-} ./kelson utl snapshot status a.db
 }
 
+harness() { # Static, finds kelson on PATH, and writes its report below the working directory.
+  tar -xzf "$out/kelson-jepsen-$version-linux-amd64.tar.gz" --strip-components=1
+  tar -xzf "$out/kelson-$version-linux-amd64.tar.gz"
+  if readelf --program-headers jepsen | grep INTERP; then exit 1; fi
+  PATH=$PWD/kelson-$version-linux-amd64:$PATH ./jepsen run --workload register --time 5s
+  ls runs/register-*/report.html
+}
+
 small() { # small ARCHITECTURE
   tar -xzf "$out/kelson-$version-linux-$1.tar.gz" --strip-components=1
   bytes=$(stat --format=%s kelson)
@@ -197,11 +205,12 @@ macos() { # The binary cannot run here. Checks its format, and that both package
   cmp kelson wheel/kelson/bin/kelson
 }
 
-export -f macos licenses checksums program small manual wheel npm_package go_module jar image chart
+export -f macos licenses checksums program harness small manual wheel npm_package go_module jar image chart
 check checksums checksums
 check licences licenses
 check "program for x86-64" program amd64
 check "size for x86-64" small amd64
+check "fault harness" harness
 if ! [ -e "$out/kelson-$version-linux-arm64.tar.gz" ]; then
   echo "left out: arm64 and macOS, for which nothing was built"
 else
