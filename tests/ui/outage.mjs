@@ -58,6 +58,7 @@ writeFileSync(join(directory, 'keys'), Buffer.alloc(32).toString('base64'));
 const { members, urls } = await startMembers(kelson, directory, ['a', 'b', 'c'], ['--peer-auto-tls', ...hardened]);
 const exits = members.map((member) => once(member, 'exit'));
 const succeeds = (url, options) => until(() => fetch(url, options).then(({ ok }) => ok, () => false), Boolean);
+const eventLog = async () => (await fetch(`${urls[0]}/debug/events`)).json();
 
 try {
   for (const url of urls) await succeeds(`${url}/readyz`);
@@ -77,15 +78,14 @@ try {
   }
 
   // An outage is an event only for a member that was seen to be reachable.
-  await until(async () => (await fetch(`${urls[0]}/debug/events`)).json(), (log) => !Object.keys(log.down_since_unix_seconds).length);
+  await until(eventLog, (log) => log.events.some(({ text }) => text.includes('is the leader')) && !Object.keys(log.down_since_unix_seconds).length);
   members[1].kill('SIGKILL');
   members[2].kill('SIGSTOP');
   await refresh();
-  const outage = await until(page, ({ banner }) => banner.startsWith('no leader'));
+  // A poll that spans the signals mixes both states, so wait for one that began after them.
+  const outage = await until(page, ({ banner, problems }) => banner.startsWith('no leader') && problems.a === 'running, no leader'
+    && /no response on its peer port/.test(problems.b) && /no response/.test(problems.c));
   assert.equal(outage.tolerance, 'No quorum');
-  assert.equal(outage.problems.a, 'running, no leader');
-  assert.match(outage.problems.b, /no response on its peer port/);
-  assert.match(outage.problems.c, /no response/);
   assert.deepEqual(outage.roles, { a: '', b: '', c: '' });
   assert.match(outage.tiles.Leader, /^none/);
   assert.match(outage.tiles.Alarms, /writes fail/);
