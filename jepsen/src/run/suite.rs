@@ -1,4 +1,4 @@
-//! Fixed suites of cluster runs, executed in sequence and then summarized. `smoke` takes about ten
+//! Fixed suites of cluster runs, executed in sequence and then summarized. `smoke` takes about 12
 //! minutes and `nightly` about two hours.
 
 use std::collections::BTreeSet;
@@ -33,7 +33,7 @@ const PIPELINED_CLIENTS: u32 = 8;
 /// A fixed suite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Suite {
-    /// Fourteen runs of 20 to 60 s.
+    /// Fourteen runs of 20 to 120 s.
     Smoke,
     /// Every workload with five seeds, on three and five members, with random subsets of the
     /// faults. Four more runs have only a degraded environment.
@@ -149,7 +149,7 @@ impl Suite {
                 Entry { installs: true, ..entry(Kind::Watch, 3, &[Pause, Kill, Isolate, Compact], 40, 11) },
                 entry(Kind::Register, 3, &[LongWork, Unread, Flood], 40, 12),
                 degraded(Kind::Register, 3, 20, 13),
-                entry(Kind::Api, 3, &[Kill, PowerCut, Member, Partition], 60, 14),
+                entry(Kind::Api, 3, &[Kill, PowerCut, Member, Partition], 120, 14),
             ],
             Self::Nightly => {
                 let mut all = Vec::new();

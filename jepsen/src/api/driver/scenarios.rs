@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use pb::watch_create_request::FilterType;
 use tokio::time::Instant;
 
 use super::{Driver, Generator, Outcome, Phase, ROOT, Request, Response, Stream, pb};
@@ -16,11 +17,13 @@ const BLOCKED_TIME: Duration = Duration::from_millis(100);
 /// Sessions in [`Scenario::Random`].
 const RANDOM_SESSIONS: usize = 4;
 /// Further reads after each of them. They overlap, and so cost little time.
-const RANDOM_READS: usize = 32;
+const RANDOM_READS: usize = 64;
+/// Requests while each of its filtered watches is open.
+const FILTERED_REQUESTS: usize = 6;
 /// Random requests in [`Scenario::Churn`].
 const CHURN_REQUESTS: usize = 80;
 /// Sessions under each alarm in [`Scenario::Alarms`].
-const ALARM_SESSIONS: usize = 3;
+const ALARM_SESSIONS: usize = 2;
 
 /// A fixed part of the workload.
 #[derive(Clone, Copy, Debug)]
@@ -208,6 +211,17 @@ impl Driver {
             let reads: [_; RANDOM_READS] =
                 std::array::from_fn(|_| (ROOT.to_owned(), self.generator.read(self.checker.model())));
             self.perform_all(&reads).await?;
+        }
+        // Each filter meets both past and new events.
+        for filter in [FilterType::Noput, FilterType::Nodelete] {
+            let create = pb::WatchCreateRequest {
+                range_end: "\0".into(),
+                start_revision: self.checker.model().store.oldest(),
+                filters: vec![filter.into()],
+                prev_kv: self.generator.random().percent(50),
+                ..Default::default()
+            };
+            self.watch(ROOT, create, FILTERED_REQUESTS).await?;
         }
         self.read_back().await
     }

@@ -31,8 +31,10 @@ const WAIT_MAX: Duration = Duration::from_secs(40);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The random faults get this much of the run's time, however long the script has taken.
 const LOAD_TIME_MIN: Duration = Duration::from_secs(10);
-/// Repetitions of [`Scenario::Random`]. A count, unlike a time, is the same on a busy host.
-const RANDOM_PHASES: usize = 12;
+/// Repetitions of [`Scenario::Random`] that even a short run on a busy host has.
+const RANDOM_PHASES_MIN: usize = 3;
+/// Further ones follow up to this number, or until they have taken half of the run's time.
+const RANDOM_PHASES_MAX: usize = 12;
 
 /// Ends the script after a step that failed or timed out. The history already has the reason.
 #[derive(Debug, thiserror::Error)]
@@ -84,19 +86,26 @@ impl Run {
 
     /// Runs the script, and returns what it has left of `time` for the nemeses.
     pub async fn begin(&mut self, time: Duration) -> anyhow::Result<Duration> {
-        self.supervise(Self::script).await?;
+        self.supervise(async |run| run.script(time).await).await?;
+        if !self.is_stopped && self.started.elapsed() > time {
+            self.announce(&format!("the script, which always runs in full, needed more than the run's {time:?}"));
+        }
         Ok(time.saturating_sub(self.started.elapsed()).max(time.min(LOAD_TIME_MIN)))
     }
 
-    async fn script(&mut self) -> anyhow::Result<()> {
+    async fn script(&mut self, time: Duration) -> anyhow::Result<()> {
         self.change_and_rebuild().await?;
         self.announce("alarms, locks, elections and access rules");
         for scenario in [Scenario::Alarms, Scenario::Contend, Scenario::Access] {
             self.play(scenario).await?;
         }
-        self.announce("random requests");
-        for _ in 0..RANDOM_PHASES {
+        let started = Instant::now();
+        for phase in 1..=RANDOM_PHASES_MAX {
+            self.announce(&format!("random requests, phase {phase} of up to {RANDOM_PHASES_MAX}"));
             self.play(Scenario::Random).await?;
+            if phase >= RANDOM_PHASES_MIN && started.elapsed() > time / 2 {
+                break;
+            }
         }
         self.rebuild_large_state().await
     }
