@@ -92,7 +92,7 @@ struct Machine {
     /// The member's `--leader-priority`.
     priority: Option<u64>,
     /// Flags that override the template's.
-    flags: &'static [&'static str],
+    flags: Vec<&'static str>,
 }
 
 /// The members and their network.
@@ -142,7 +142,7 @@ impl Cluster {
                 joins: false,
                 may_exit: false,
                 priority: None,
-                flags: &[],
+                flags: Vec::new(),
             }));
         }
         let link_delay = Duration::from_millis(options.template.link_delay_ms);
@@ -449,8 +449,13 @@ impl Cluster {
         Ok(true)
     }
 
+    /// Returns true if the server accepts this flag.
+    pub fn accepts(&self, flag: &str) -> bool {
+        self.template.first_accepted(&[flag]).is_some()
+    }
+
     /// Sets the flags that override the template's from the member's next start on.
-    pub fn set_flags(&self, member: u32, flags: &'static [&'static str]) {
+    pub fn set_flags(&self, member: u32, flags: Vec<&'static str>) {
         self.machine(member).lock().flags = flags;
     }
 

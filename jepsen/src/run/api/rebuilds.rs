@@ -27,6 +27,8 @@ use crate::run::idle_learner::IdleLearner;
 
 /// With these flags, kelson takes no snapshot because of its WAL's size, and flushes rarely.
 const RARE_SAVES: [&str; 3] = ["--snapshot-count=1000000", "--snapshot-log-bytes=1073741824", "--hot-bytes=0"];
+/// Lets the first batch add a member while the receiver is cut off.
+const NO_RECONFIG_CHECK: &str = "--strict-reconfig-check=false";
 /// The number of Raft entries after which other servers have truncated their logs.
 const PADDING_ENTRIES: usize = 70;
 /// The metric that counts saved snapshots. The log suppresses repeated lines.
@@ -66,14 +68,16 @@ struct Batch {
 /// Sets the flags for the first batch. Must precede the first start.
 pub fn prepare(cluster: &Cluster) {
     let roles = Roles::new(0, cluster.size());
+    let skips_check = roles.receiver.is_some() && cluster.accepts(NO_RECONFIG_CHECK);
     for member in 0..cluster.size() {
-        save_rarely(cluster, member, roles.receiver.is_none() || member != roles.donor);
+        let mut flags = save_flags(cluster, roles.receiver.is_none() || member != roles.donor);
+        flags.extend(skips_check.then_some(NO_RECONFIG_CHECK));
+        cluster.set_flags(member, flags);
     }
 }
 
-/// Takes effect at the member's next start.
-fn save_rarely(cluster: &Cluster, member: u32, is_rare: bool) {
-    cluster.set_flags(member, if is_rare && cluster.is_kelson() { &RARE_SAVES } else { &[] });
+fn save_flags(cluster: &Cluster, saves_rarely: bool) -> Vec<&'static str> {
+    if saves_rarely && cluster.is_kelson() { RARE_SAVES.to_vec() } else { Vec::new() }
 }
 
 impl Run {
@@ -120,7 +124,7 @@ impl Run {
         self.announce("large state: deleting it");
         self.play(Scenario::Shrink).await?;
         let Some(cluster) = self.cluster.clone() else { return self.verify_all("deleting the large state").await };
-        (0..self.nodes).for_each(|member| save_rarely(&cluster, member, false));
+        (0..self.nodes).for_each(|member| cluster.set_flags(member, Vec::new()));
         self.step("no lease grant", &[], async |driver| driver.start_expiry(WAIT_MAX).await).await?;
         self.restart_all(&cluster, crash_kind(&cluster)).await
     }
@@ -275,7 +279,7 @@ impl Run {
             self.defragment(cluster, member).await?;
         }
         // The member that is rebuilt last is the next donor.
-        save_rarely(cluster, member, rebuild != Rebuild::Collection || self.nodes < 3);
+        cluster.set_flags(member, save_flags(cluster, rebuild != Rebuild::Collection || self.nodes < 3));
         let window = self.restart(cluster, &[member], kind).await?;
         self.move_to(member, kind.name()).await?;
         Ok(window)
