@@ -59,10 +59,14 @@ fn fast_backups(dir: &Path, interval: Duration) -> Backup {
 const LONG_INTERVAL: Duration = Duration::from_secs(3600);
 
 async fn start(members: usize, backup: Backup) -> Cluster {
+    start_with_catchup(members, backup, kelson::Config::for_test().snapshot_catchup_entries).await
+}
+
+/// Like [`start`], for members that keep `catchup_entries` in the log before a local snapshot.
+async fn start_with_catchup(members: usize, backup: Backup, catchup_entries: u64) -> Cluster {
     let builder = Cluster::builder().members(members).config(|config| {
         config.backup = backup;
-        // A local snapshot purges all log entries before it.
-        config.snapshot_catchup_entries = 0;
+        config.snapshot_catchup_entries = catchup_entries;
     });
     let cluster = builder.start().await.unwrap();
     for number in cluster.running() {
@@ -293,7 +297,7 @@ async fn retention_deletes_old_backups_and_keeps_the_newest() {
 async fn store_outage_is_reported_and_backups_resume() {
     let scratch = tempfile::tempdir().unwrap();
     let (backups, away) = (scratch.path().join("backups"), scratch.path().join("away"));
-    let cluster = start(1, fast_backups(&backups, LONG_INTERVAL)).await;
+    let cluster = start_with_catchup(1, fast_backups(&backups, LONG_INTERVAL), 0).await;
     let (server, channel) = (cluster.member(0).server(), cluster.member(0).channel());
     let (store, metrics) = (server.node().store(), &server.node().meter().metrics.backup);
     wait_for_backup(server, store.revision()).await;
