@@ -642,6 +642,7 @@ impl Server {
 
     /// Like [`Server::shutdown`], without the leadership transfer.
     pub(crate) async fn stop(self) {
+        self.tasks.begin_shutdown();
         self.stop_within(DRAIN_TIMEOUT).await;
     }
 

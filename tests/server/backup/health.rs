@@ -248,3 +248,14 @@ async fn a_leader_that_loses_its_quorum_uploads_the_last_writes() {
     until("the last write", async || read_catalog(backups.path()).timelines[0].revision() == revision).await;
     assert_eq!(newest_hash(backups.path()).unwrap().revision, revision);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_in_process_cluster_uploads_the_last_writes_at_its_shutdown() {
+    let backups = tempfile::tempdir().unwrap();
+    let backup = Backup { dir: Some(backups.path().to_owned()), log_interval: LONG_INTERVAL, ..Backup::default() };
+    let cluster = start(1, backup).await;
+    wait_for_backup(cluster.member(0).server(), 1).await;
+    let revision = cluster.client().put("key", "last").await.unwrap();
+    shutdown(cluster).await;
+    assert_eq!(newest_hash(backups.path()).unwrap().revision, revision);
+}
