@@ -27,7 +27,7 @@ const KEY_COUNTS = { pods: 3000, events: 1200, configmaps: 700, secrets: 500, de
 const BATCH_KEYS = 100;
 
 const directory = mkdtempSync(join(tmpdir(), 'kelson-ui-'));
-const names = ['member-0', 'member-1', 'member-2'];
+const names = ['m1', 'm2', 'm3'];
 const { members, urls } = await startMembers(kelson, directory, names, ['--backup-dir', join(directory, 'backups')]);
 const dev = spawn(kelson, ['dev', '--ui'], { stdio: ['pipe', 'pipe', 'ignore'] });
 const processes = [...members, dev];
@@ -115,9 +115,9 @@ try {
   await visit(`${urls[0]}/ui`);
   await waitFor('#state', /^3 of 3/);
   await waitFor('#facts', /recovery point/);
-  for (const selector of ['.legend b', '#clients td', '#memory b']) await waitFor(selector);
+  for (const selector of ['#findings li', '#recent td', '.legend b', '#clients td', '#memory b']) await waitFor(selector);
   await capture('status');
-  await capture('load', "document.querySelector('.split').previousElementSibling.scrollIntoView(); scrollBy(0, -120)");
+  await capture('load', "document.querySelector('#clients').closest('.split').previousElementSibling.scrollIntoView(); scrollBy(0, -120)");
 
   await visit(`${urls[0]}/ui#/keys/%2Fregistry%2Fpods%2F`);
   await waitFor('#list button');
