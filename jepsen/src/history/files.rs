@@ -169,13 +169,16 @@ impl History {
     pub fn read(dir: &Path) -> anyhow::Result<Self> {
         let plan = Self::read_plan(dir)?;
         anyhow::ensure!(dir.join("history.jsonl").exists(), "history.jsonl not found in {}", dir.display());
+        let mut faults: Vec<Fault> = read(&dir.join("nemesis.jsonl"))?;
+        // Earlier releases had another prefix for these windows.
+        faults.iter_mut().for_each(|fault| fault.name = fault.name.replace("harness failed: ", "unfinished: "));
         Ok(Self {
             plan,
             ops: read(&dir.join("history.jsonl"))?,
             streams: read(&dir.join("streams.jsonl"))?,
             entries: read(&dir.join("events.jsonl"))?,
             api: read(&dir.join("api.jsonl"))?,
-            faults: read(&dir.join("nemesis.jsonl"))?,
+            faults,
         })
     }
 }

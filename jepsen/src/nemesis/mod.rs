@@ -44,7 +44,7 @@ pub const SUSPECT_PREFIX: &str = "suspect: ";
 pub const SILENT: &str = "suspect: silent after";
 /// Name prefix of windows in which the harness failed to inject or heal a fault. Later behaviour
 /// cannot be blamed on the server.
-pub const HARNESS: &str = "harness failed: ";
+pub const HARNESS: &str = "unfinished: ";
 /// Name prefix of windows for a fault kind whose RPC the server lacks.
 pub const UNSUPPORTED_PREFIX: &str = "unsupported: ";
 
