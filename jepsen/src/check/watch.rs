@@ -129,10 +129,11 @@ impl Run<'_> {
             if message.fragment {
                 continue;
             }
-            if !response.is_empty() {
-                self.response(&std::mem::take(&mut response), message);
-            } else if message.is_progress() {
+            // A progress notification between fragments does not complete their response.
+            if message.is_progress() {
                 self.progress(message.rev);
+            } else if !response.is_empty() {
+                self.response(&std::mem::take(&mut response), message);
             }
             if message.canceled {
                 self.canceled(message);
