@@ -73,9 +73,9 @@ pub struct Round {
     pub steps: Vec<(&'static str, Action)>,
     /// Requests, with their users, that look for traces of what was removed. They change nothing.
     pub probes: Vec<(String, Request)>,
-    /// True if the round neither compacts its own revisions nor switches auth, so that a watch
-    /// must deliver all of it.
-    pub is_watchable: bool,
+    /// If set, a watch spans the round and the snapshot install, and must then also deliver this
+    /// write. Such a round neither compacts its own revisions nor switches auth.
+    pub watched_write: Option<Request>,
 }
 
 impl Round {
@@ -176,7 +176,8 @@ fn additions() -> Round {
 }
 
 fn removals() -> Round {
-    let mut round = Round { name: "removals", is_watchable: true, ..Round::default() };
+    let watched_write = Some(Request::DeleteRange(delete("r1/kept", "")));
+    let mut round = Round { name: "removals", watched_write, ..Round::default() };
     round.write("alarm deactivation", [Nospace, Corrupt].map(|kind| alarm(Deactivate, kind, ALARM_MEMBERS[0])));
     round.steps.push(("compaction", Action::Compact));
     round.change_keys(2);

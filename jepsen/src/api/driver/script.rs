@@ -21,6 +21,7 @@ pub struct HeldWatch {
     user: &'static str,
     create: pb::WatchCreateRequest,
     stream: Stream,
+    last_write: Request,
 }
 
 impl Driver {
@@ -88,7 +89,7 @@ impl Driver {
     }
 
     /// Watches all later changes on the current member. It makes one attempt.
-    pub async fn hold_watch(&mut self) -> Option<HeldWatch> {
+    pub async fn hold_watch(&mut self, last_write: Request) -> Option<HeldWatch> {
         let user = self.log_in(ROOT).await?;
         let start_revision = self.checker.model().store.revision() + 1;
         let create =
@@ -96,13 +97,21 @@ impl Driver {
         let (record, stream) = self.call(user, Request::WatchCreate(create.clone()), self.timeout()).await;
         let is_created = matches!(record.outcome, Outcome::Ok(_));
         self.commit(vec![record])?;
-        is_created.then_some(HeldWatch { node: self.node, user, create, stream })
+        is_created.then_some(HeldWatch { node: self.node, user, create, stream, last_write })
     }
 
-    /// Checks the events of a held watch, unless its stream has broken.
-    pub async fn read_watch(&mut self, mut watch: HeldWatch) {
-        self.node = watch.node;
-        self.continue_stream(watch.user, &mut watch.stream, Request::WatchEvents(watch.create)).await;
+    /// Checks the events of a held watch before and after its last write, unless its stream has broken.
+    pub async fn read_watch(&mut self, watch: HeldWatch) -> Option<()> {
+        let HeldWatch { node, user, mut create, mut stream, last_write } = watch;
+        self.node = node;
+        let Outcome::Ok(response) =
+            self.continue_stream(user, &mut stream, Request::WatchEvents(create.clone())).await?
+        else {
+            return None;
+        };
+        create.start_revision = response.revision() + 1;
+        self.send(ROOT, last_write).await?;
+        self.continue_stream(user, &mut stream, Request::WatchEvents(create)).await.map(drop)
     }
 
     async fn back_off(&self, deadline: Instant) -> Option<()> {

@@ -15,6 +15,10 @@ pub const INSTALLED: &[Line] =
 /// kelson's message with the index of the manifest from which it starts.
 pub const LOADED: &[Line] = &[("loaded state; replaying the WAL", "applied_index")];
 
+/// kelson's messages when it recovers from damaged files, which hides the damage from clients.
+const REPAIRS: [&str; 3] =
+    ["rewrote a damaged data file", "replaced the corrupt state", "starting without unusable files"];
+
 /// The part of a member's log that is written after this value was created.
 pub struct LogTail {
     path: PathBuf,
@@ -44,6 +48,13 @@ fn highest_index(log: &str, lines: &[Line]) -> Option<u64> {
         rest.trim_start_matches(['"', ':', '=', ' ']).split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
     };
     log.lines().filter_map(index).max()
+}
+
+/// Returns the first line of a member's log that reports a repair.
+pub fn repair(cluster: &Cluster, member: u32) -> io::Result<Option<String>> {
+    let log = std::fs::read(cluster.log(member))?;
+    let is_repair = |line: &&str| REPAIRS.iter().any(|message| line.contains(message));
+    Ok(String::from_utf8_lossy(&log).lines().find(is_repair).map(str::to_owned))
 }
 
 /// Returns a kelson member's data files. Other servers have none.

@@ -16,9 +16,9 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 use super::control::{crash_kind, cut, heal, links_of};
-use super::evidence::{INSTALLED, LOADED, LogTail, data_files};
-use super::{Run, WAIT_MAX};
-use crate::api::{Action, Driver, HeldWatch, Round, Scenario};
+use super::evidence::{INSTALLED, LOADED, LogTail, data_files, repair};
+use super::{Run, WAIT_MAX, fail};
+use crate::api::{Action, Driver, HeldWatch, Request, Round, Scenario};
 use crate::client::ROOT;
 use crate::cluster::Cluster;
 use crate::history::pairs::Rebuild;
@@ -98,7 +98,7 @@ impl Run {
         for (number, round) in Round::all().into_iter().enumerate() {
             self.announce(&format!("{}: {} changes", round.name, round.steps.len()));
             let roles = Roles::new(number, self.nodes);
-            let batch = self.begin_batch(round.name, roles, round.is_watchable).await?;
+            let batch = self.begin_batch(round.name, roles, round.watched_write).await?;
             for (kind, action) in &round.steps {
                 if !self.apply(roles.replayer, &learner, action).await? {
                     self.pairs.unsupported.insert((*kind).to_owned());
@@ -118,7 +118,7 @@ impl Run {
     /// crashes all members at once, so that none can repair another.
     pub(super) async fn rebuild_large_state(&mut self) -> anyhow::Result<()> {
         self.announce("large state: writing it");
-        let batch = self.begin_batch("large state", Roles::new(Round::all().len(), self.nodes), false).await?;
+        let batch = self.begin_batch("large state", Roles::new(Round::all().len(), self.nodes), None).await?;
         self.play(Scenario::Grow).await?;
         self.end_batch(batch, Some(Scenario::Churn)).await?;
         self.announce("large state: deleting it");
@@ -126,7 +126,16 @@ impl Run {
         let Some(cluster) = self.cluster.clone() else { return self.verify_all("deleting the large state").await };
         (0..self.nodes).for_each(|member| cluster.set_flags(member, Vec::new()));
         self.step("no lease grant", &[], async |driver| driver.start_expiry(WAIT_MAX).await).await?;
-        self.restart_all(&cluster, crash_kind(&cluster)).await
+        self.restart_all(&cluster, crash_kind(&cluster)).await?;
+        (0..self.nodes).try_for_each(|member| self.check_unrepaired(&cluster, member))
+    }
+
+    /// Fails if a member has repaired its files, because nothing in the script damages synced data.
+    fn check_unrepaired(&self, cluster: &Cluster, member: u32) -> anyhow::Result<()> {
+        match repair(cluster, member)? {
+            Some(line) => Err(fail(&self.windows, "files damaged without a disk fault", member, line)),
+            None => Ok(()),
+        }
     }
 
     /// Stops all members, starts them, and reads each back.
@@ -173,15 +182,20 @@ impl Run {
     }
 
     /// Puts the members in their roles. Returns `None` if the harness does not control them.
-    async fn begin_batch(&mut self, name: &'static str, roles: Roles, watches: bool) -> anyhow::Result<Option<Batch>> {
+    async fn begin_batch(
+        &mut self,
+        name: &'static str,
+        roles: Roles,
+        watched_write: Option<Request>,
+    ) -> anyhow::Result<Option<Batch>> {
         let Some(cluster) = &self.cluster.clone() else { return Ok(None) };
         let mut isolation = None;
         let mut watch = None;
         if let Some(receiver) = roles.receiver {
             self.lead(cluster, roles.replayer).await?;
             self.move_to(receiver, Kind::MoveLeader.name()).await?;
-            if watches {
-                watch = self.driver.hold_watch().await;
+            if let Some(write) = watched_write {
+                watch = self.driver.hold_watch(write).await;
             }
             isolation = Some(self.windows.open(Kind::Isolate.name(), &[receiver]));
             self.driver.avoided = Some(receiver);
@@ -240,6 +254,7 @@ impl Run {
             // Only a leader shows the TTLs and keys of its own leases.
             self.lead(&cluster, member).await?;
             self.verify(member, rebuild.name()).await?;
+            self.check_unrepaired(&cluster, member)?;
             confirmed.extend(evidence.map(|_| rebuild));
         }
         Ok(confirmed)
