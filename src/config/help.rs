@@ -117,13 +117,14 @@ fn with_commit(commit: Option<&str>) -> String {
     format!("{}{}", env!("CARGO_PKG_VERSION"), commit.unwrap_or_default())
 }
 
-/// Returns the four lines of `etcd --version`, which scripts parse. The `Git SHA` line carries
-/// kelson's own version.
+/// Returns the four lines of `etcd --version`, which scripts parse. A fifth line has kelson's own
+/// version. It lacks the word "Version", for which scripts search.
 pub fn version() -> String {
     let warning = mutants::warning().map(|warning| format!("{warning}\n")).unwrap_or_default();
+    let own = display_version();
     format!(
-        "etcd Version: {ETCD_VERSION}\nGit SHA: kelson-{}\nGo Version: none (Rust)\nGo OS/Arch: {}/{}\n{warning}",
-        display_version(),
+        "etcd Version: {ETCD_VERSION}\nGit SHA: kelson-{own}\nGo Version: none (Rust)\nGo OS/Arch: {}/{}\n\
+         kelson: {own}\n{warning}",
         std::env::consts::OS,
         go_arch(std::env::consts::ARCH),
     )

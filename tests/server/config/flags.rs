@@ -414,7 +414,7 @@ fn version_output_has_etcd_format() {
     let output = kelson(&["--version"]);
     let text = String::from_utf8(output.stdout).unwrap();
     let keys: Vec<_> = text.lines().map(|line| line.split_once(": ").unwrap().0).collect();
-    assert_eq!(keys, ["etcd Version", "Git SHA", "Go Version", "Go OS/Arch"]);
+    assert_eq!(keys, ["etcd Version", "Git SHA", "Go Version", "Go OS/Arch", "kelson"]);
     assert!(text.starts_with("etcd Version: 3.7.3\n"));
 }
 
@@ -424,6 +424,7 @@ fn version_includes_git_commit() {
     let [own, etcds] = ["version", "--version"].map(|word| String::from_utf8(kelson(&[word]).stdout).unwrap());
     let build = own.strip_prefix("kelson ").and_then(|rest| rest.split(',').next()).unwrap();
     assert!(etcds.contains(&format!("Git SHA: kelson-{build}\n")), "{etcds}");
+    assert!(etcds.ends_with(&format!("\nkelson: {build}\n")), "{etcds}");
     // Search the reflog, because HEAD may have moved since the build.
     if let Ok(log) = std::fs::read_to_string(root.join(".git/logs/HEAD")) {
         let commit = build.split_once('+').unwrap().1;
