@@ -4,6 +4,8 @@
 pub mod completion;
 pub mod man;
 
+use std::collections::HashMap;
+
 use super::revisions::{diff, history, undo};
 use super::{
     CLIENT_ROOT, backup, check_config, dev, explain, grpc_proxy, inspect, migrate, recover, tcp_proxy, top, verify,
@@ -36,16 +38,22 @@ const PATHS: &[[&Command; 2]] = &[
     [&ROOT, &man::COMMAND],
 ];
 
-/// Returns the name and the help of every command that is not a group.
+/// Returns the name and the help of every command that is not a group. A command with several
+/// names has its help under the first one.
 fn help_pages() -> Vec<(String, String)> {
     let mut pages: Vec<(String, String)> = Vec::new();
+    let mut first_names = HashMap::new();
     for &[parent, command] in PATHS {
         let paths = match command.commands {
             [] => vec![vec![parent, command]],
             children => children.iter().map(|child| vec![parent, command, child]).collect(),
         };
         for path in paths {
-            let (name, text) = (help::full_name(&path), native::help(&path));
+            let name = help::full_name(&path);
+            let description = path.last().map_or("", |command| command.long);
+            let first_name = first_names.entry(description).or_insert_with(|| name.clone());
+            let is_alias = !description.is_empty() && *first_name != name;
+            let text = if is_alias { format!("This is another name for {first_name}.\n") } else { native::help(&path) };
             match pages.last_mut() {
                 Some((previous, page)) if *previous == name => *page += &format!("\n{text}"),
                 _ => pages.push((name, text)),
