@@ -104,12 +104,8 @@ impl Driver {
     pub async fn read_watch(&mut self, watch: HeldWatch) -> Option<()> {
         let HeldWatch { node, user, mut create, mut stream, last_write } = watch;
         self.node = node;
-        let Outcome::Ok(response) =
-            self.continue_stream(user, &mut stream, Request::WatchEvents(create.clone())).await?
-        else {
-            return None;
-        };
-        create.start_revision = response.revision() + 1;
+        self.continue_stream(user, &mut stream, Request::WatchEvents(create.clone())).await?;
+        create.start_revision = self.checker.model().store.revision() + 1;
         self.send(ROOT, last_write).await?;
         self.continue_stream(user, &mut stream, Request::WatchEvents(create)).await.map(drop)
     }
