@@ -17,13 +17,15 @@ tests:
             exp_annotations:
               summary: "etcd is without 1 of its members: writes have stopped, or stop with the next"
               description: Writes stop without more than half of the members. Start the missing ones, or replace those whose disks are lost.
+              runbook: docs/src/run/alerts.md#kelsonquorumatrisk
       - eval_time: 15m
         alertname: KelsonMemberDown
         exp_alerts:
           - exp_labels: {severity: warning, job: etcd, instance: c}
             exp_annotations:
               summary: c is down
-              description: The others go on. Its log says why it ended; it catches up by itself once it runs.
+              description: Its log says why it exited. It catches up by itself after a start.
+              runbook: docs/src/run/alerts.md#kelsonmemberdown
 
   - name: of five members, one missing is no danger yet
     interval: 1m
@@ -49,7 +51,8 @@ tests:
           - exp_labels: {severity: critical, instance: a}
             exp_annotations:
               summary: a has used 145% of its quota
-              description: Writes are refused once it is full. Compact, delete (/debug/prefixes says what takes the room), or raise --quota-backend-bytes.
+              description: Writes are refused once it is full. Compact, delete (/debug/prefixes lists the largest prefixes), or raise --quota-backend-bytes.
+              runbook: docs/src/run/alerts.md#kelsonquotanearlyused
 
   - name: one certificate comes within 30 days of its expiry, and another expires
     interval: 1m
@@ -66,6 +69,7 @@ tests:
             exp_annotations:
               summary: "a: a certificate of --cert-file expires in 30d 0h 0m 0s"
               description: Renew it, or remove it if it is unused. kelson explain gives the steps.
+              runbook: docs/src/run/alerts.md#kelsoncertificateexpiressoon
       - eval_time: 5m
         alertname: KelsonCertificateExpired
         exp_alerts:
@@ -73,6 +77,7 @@ tests:
             exp_annotations:
               summary: "b: a certificate of --cert-file has expired"
               description: Open connections continue, but new ones that need it fail. Renew it before you restart any member.
+              runbook: docs/src/run/alerts.md#kelsoncertificateexpired
 
   - name: an unrestorable backup alerts across an election
     interval: 1m
@@ -217,3 +222,4 @@ tests:
             exp_annotations:
               summary: "kelson: no member makes backups any more"
               description: Only the leader makes backups. Give every member the same --backup-dir or --backup-url.
+              runbook: docs/src/run/alerts.md#kelsonbackupsstopped

@@ -1,4 +1,4 @@
-"""Checks what the kustomization and the kubeadm Pod do."""
+"""Checks the kustomization, the kubeadm Pod and the links of the alert rules."""
 
 import os
 import shutil
@@ -44,3 +44,12 @@ class Kubeadm(Case):
             self.assertEqual(member.wait(), 0)
             self.output(["chown", "-R", "4242:4242", data])
             data.chmod(0o700)
+
+
+class Alerts(Case):
+    def test_every_alert_links_to_its_runbook(self) -> None:
+        (group,) = yaml.safe_load((DEPLOY / "prometheus/rules.yaml").read_text())["groups"]
+        for rule in group["rules"]:
+            path, anchor = rule["annotations"]["runbook"].split("#")
+            self.assertEqual(anchor, rule["alert"].lower())
+            self.assertIn(f"### {rule['alert']}", (DEPLOY.parent / path).read_text().splitlines())
