@@ -16,8 +16,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest import mock
 
-from runner import binaries, host, options, page, page_update, relay, siege_report, tables
-from runner.results import MEMORY, P50, P99, RATE, Result
+from runner import binaries, host, options, page, page_summary, page_update, relay, siege_report, tables
+from runner.results import ANONYMOUS, MEMORY, P50, P99, RATE, Result
 from runner.sections import REPORT, soak, threads
 from runner.slow_disk import SlowDisk
 
@@ -93,10 +93,15 @@ class Page(unittest.TestCase):
     def test_etcd_is_ahead_with_lower_latency_or_higher_throughput(self) -> None:
         table = {"Lower": {"etcd": [1.0], "kelson": [2.0]}, "Higher": {"etcd": [2.0], "kelson": [1.0]}}
         table |= {"Close": {"etcd": [1.0], "kelson": [1.09]}, "Overlapping": {"etcd": [1.0, 1.0, 2.0], "kelson": [2.0]}}
-        self.result.tables = {P50: table, RATE: table}
+        text = f"## A, b\n\n{tables.render(P50, table)}\n\n{tables.render(RATE, table)}"
         self.assertEqual(
-            page.etcd_ahead({"cpu": self.result}).splitlines(),
-            ["- Lower: median latency, ms", "- Higher: operations per second"],
+            page_summary.etcd_ahead(text).splitlines()[2:],
+            [
+                "| [Lower: median latency, ms](#a-b) | 1 | 2 | 2.00 |",
+                "| [Higher: operations per second](#a-b) | 2 | 1 | 0.50 |",
+                "| [Close: median latency, ms](#a-b) | 1 | 1.09 | 1.09 (noise) |",
+                "| [Overlapping: median latency, ms](#a-b) | 1 | 2 | 2.00 (noise) |",
+            ],
         )
         ratios = [tables.ratio(row, "etcd") for row in table.values()]
         self.assertEqual(ratios, ["2.00", "0.50", "1.09 (noise)", "2.00 (noise)"])
@@ -113,7 +118,8 @@ class PartialRun(unittest.TestCase):
             shutil.copy(binaries.REPOSITORY / name, self.root / name)
         setup = {"hardware": "2 cores", "etcd version": "3.7.3", "kelson build": "a", "kelson commit": "abc"}
         self.result = Result(setup, [], is_standard=False, rounds=1, seconds=5, is_comparable=True)
-        self.result.tables = {MEMORY: {"Idle and empty": {"etcd": [1000.0], "kelson": [2000.0]}}}
+        table = {"Idle and empty": {"etcd": [1000.0], "kelson": [2000.0]}}
+        self.result.tables = {MEMORY: table}
         self.before = page.read_blocks(self.root) | {"setup": page.describe({"storage": self.result})}
         page.write_blocks(self.root, self.before)
 
@@ -127,11 +133,19 @@ class PartialRun(unittest.TestCase):
         changed = {name for name in after if after[name] != self.before[name]}
         self.assertEqual(changed, {"storage", "headlines", "etcd-ahead"})
         for name in ("storage", "headlines"):
-            for old, new in zip(self.before[name].splitlines(), after[name].splitlines(), strict=True):
-                self.assertIn("| 1,000 | 2,000 | 2.00 | `abc`, 1 × 5 s |" if "Idle and empty" in old else old, new)
+            lines = zip(self.before[name].splitlines(), after[name].splitlines(), strict=True)
+            (replaced,) = (new for old, new in lines if old not in new)
+            self.assertRegex(replaced, r"Idle and empty.* 1,000 \| 2,000 \| 2.00 \| `abc`, 1 × 5 s")
         difference = set(after["etcd-ahead"].splitlines()) ^ set(self.before["etcd-ahead"].splitlines())
-        self.assertEqual(difference - {page.NEVER_AHEAD}, {"- Idle and empty: memory, MB"})
+        self.assertEqual(difference, {"| [Idle and empty: memory, MB](#memory-disk-and-restart) | 1,000 | 2,000 | 2.00 |"})
         self.assertEqual(self.update(match="empty"), after)
+
+    def test_the_committed_summaries_match_the_page(self) -> None:
+        self.assertEqual(page.read_blocks(self.root), self.before)
+
+    def test_anonymous_memory_reaches_the_readme(self) -> None:
+        after = self.update(match="empty", tables={ANONYMOUS: self.result.tables[MEMORY]})
+        self.assertIn("| Idle and empty: anonymous memory, MB | 1,000 | 2,000 |", after["headlines"])
 
     def test_a_whole_section_drops_its_old_rows(self) -> None:
         self.assertEqual(len(self.update()["storage"].splitlines()), 3)

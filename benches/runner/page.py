@@ -3,28 +3,15 @@
 import re
 import sys
 from pathlib import Path
-from statistics import median
 
-from . import plots, tables
-from .results import CPU, MEMORY, P50, RATE, TIME, Result, Row, Table
-from .sections import REPORT, kubernetes
+from . import page_summary, plots, tables
+from .results import CPU, P50, TIME, Result, Table
+from .sections import REPORT
 
 FILES = ("docs/src/performance.md", "README.md")
 BLOCK = re.compile(r"(<!-- report: (\S+) -->)(.*?)(<!-- /report -->)", re.DOTALL)
-NEVER_AHEAD = "etcd is ahead in no row of this run."
 SERVERS = ("etcd", "kelson")
 PLOTS = {"latency": P50, "cpu": CPU, "catch-up": TIME}
-# The README's rows: a section, a metric and a pattern for the row's name.
-HEADLINES = [
-    ("latency", P50, "Put, 16 clients at the leader, 1 ms"),
-    ("latency", P50, "Put, 16 clients at the leader, 15 ms"),
-    ("kubernetes", kubernetes.CPU_SHARE, "Kubernetes, 500 writes a second, plain"),
-    ("cpu", CPU, "Put, 100 clients, three members"),
-    ("storage", MEMORY, "Idle with .* keys"),
-    ("storage", MEMORY, "Idle and empty"),
-    ("storage", TIME, "Restart after `kill -9`"),
-    ("catch-up", TIME, "New member with [^,]*$"),
-]
 
 
 def read(directory: Path) -> dict[str, Result]:
@@ -44,38 +31,6 @@ def read(directory: Path) -> dict[str, Result]:
         advice = f"Run `benches/run --only {','.join(problems)}`, then `benches/run page`."
         sys.exit(f"error: cannot write the page\n{details}{advice}")
     return results
-
-
-def is_etcd_ahead(metric: str, row: Row) -> bool:
-    if "etcd" not in row or tables.is_noise(row["etcd"], row["kelson"]):
-        return False
-    etcd, kelson = (median(row[server]) for server in SERVERS)
-    return etcd > kelson if metric == RATE else etcd < kelson
-
-
-def label(metric: str, name: str) -> str:
-    return f"{name}: {metric if metric.startswith('CPU') else metric[0].lower() + metric[1:]}"
-
-
-def etcd_ahead(results: dict[str, Result]) -> str:
-    ahead = []
-    for result in results.values():
-        for metric, table in result.tables.items():
-            ahead += [f"- {label(metric, name)}" for name, row in table.items() if is_etcd_ahead(metric, row)]
-    return "\n".join(ahead) or NEVER_AHEAD
-
-
-def headline(metric: str, name: str, row: Row) -> list[str]:
-    medians = (tables.number(median(row[server])) for server in SERVERS)
-    return [label(metric, name), *medians, tables.ratio(row, "etcd")]
-
-
-def headlines(results: dict[str, Result]) -> str:
-    rows = []
-    for section, metric, pattern in HEADLINES:
-        ((name, row),) = (item for item in results[section].tables[metric].items() if re.match(pattern, item[0]))
-        rows.append(headline(metric, name, row))
-    return tables.markdown(["Measurement", *SERVERS, "kelson ÷ etcd"], rows)
 
 
 def describe(results: dict[str, Result]) -> str:
@@ -100,15 +55,22 @@ def read_blocks(root: Path) -> dict[str, str]:
     return {found[2]: found[3].strip() for name in FILES for found in BLOCK.finditer((root / name).read_text())}
 
 
+def fill(path: Path, blocks: dict[str, str]) -> str:
+    return BLOCK.sub(lambda found: f"{found[1]}\n\n{blocks[found[2]]}\n\n{found[4]}", path.read_text())
+
+
 def write_blocks(root: Path, blocks: dict[str, str]) -> None:
+    """Writes the measured blocks, and the two blocks that summarise the resulting page."""
+    text = fill(root / FILES[0], blocks | {"etcd-ahead": ""})
+    blocks = blocks | {"etcd-ahead": page_summary.etcd_ahead(text), "headlines": page_summary.headlines(text)}
     for path in (root / name for name in FILES):
-        path.write_text(BLOCK.sub(lambda found: f"{found[1]}\n\n{blocks[found[2]]}\n\n{found[4]}", path.read_text()))
+        path.write_text(fill(path, blocks))
         print(f"wrote {path}", file=sys.stderr)
 
 
 def write(results: dict[str, Result], root: Path) -> None:
     plots.require_library()
-    blocks = {"setup": describe(results), "etcd-ahead": etcd_ahead(results), "headlines": headlines(results)}
+    blocks = {"setup": describe(results)}
     for name, result in results.items():
         parts = [tables.render(metric, table, SERVERS) for metric, table in result.tables.items()]
         if name in PLOTS:

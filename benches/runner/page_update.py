@@ -3,30 +3,12 @@
 The results behind the other rows may no longer exist, so this module edits the page's Markdown.
 """
 
-import re
 import sys
 from pathlib import Path
 
 from . import page, plots, tables
 from .results import Result
-from .sections import REPORT
-
-RUN_COLUMN = "Run"
-FULL_RUN = "full"
-# The cells of a Markdown table, starting with its header.
-Cells = list[list[str]]
-
-
-def parse(block: str, run: str = FULL_RUN) -> dict[str, Cells]:
-    """Returns a block's tables by metric. A table without a run column gets one, filled with `run`."""
-    found = {}
-    for table in re.findall(r"(?:^\|.*\n?)+", block, re.MULTILINE):
-        header, _, *rows = (line.strip("| ").split(" | ") for line in table.splitlines())
-        if header[-1] != RUN_COLUMN:
-            header.append(RUN_COLUMN)
-            rows = [[*row, run] for row in rows]
-        found[header[0]] = [header, *rows]
-    return found
+from .tables import Cells, parse
 
 
 def render(table: Cells) -> str:
@@ -66,28 +48,8 @@ def merge(block: str, result: Result) -> dict[str, Cells]:
 
 
 def medians(cells: list[str]) -> dict[str, list[float]]:
-    values = ([float(cell.split()[0].replace(",", ""))] for cell in cells[1:3])
+    values = ([tables.median_of(cell)] for cell in cells[1:3])
     return dict(zip(page.SERVERS, values, strict=True))
-
-
-def etcd_ahead(blocks: dict[str, str]) -> str:
-    ahead = []
-    for name in REPORT:
-        for metric, (header, *rows) in parse(blocks[name]).items():
-            for row in rows if "etcd" in header else []:
-                if "noise" not in row[3] and page.is_etcd_ahead(metric, medians(row)):
-                    ahead.append(f"- {page.label(metric, row[0])}")
-    return "\n".join(ahead) or page.NEVER_AHEAD
-
-
-def headlines(block: str, results: dict[str, Result]) -> str:
-    (table,) = parse(block).values()
-    for index, (section, metric, pattern) in enumerate(page.HEADLINES, start=1):
-        for name, row in results[section].tables.get(metric, {}).items() if section in results else []:
-            if re.match(pattern, name):
-                table[index] = [*page.headline(metric, name, row), describe(results[section])]
-                block = render(table)
-    return block
 
 
 def write(directory: Path, sections: list[str], root: Path) -> None:
@@ -101,6 +63,4 @@ def write(directory: Path, sections: list[str], root: Path) -> None:
         if name in page.PLOTS:
             parts.insert(0, page.plot(root, name, {row[0]: medians(row) for row in merged[page.PLOTS[name]][1:]}))
         blocks[name] = "\n\n".join(parts)
-    blocks["etcd-ahead"] = etcd_ahead(blocks)
-    blocks["headlines"] = headlines(blocks["headlines"], results)
     page.write_blocks(root, blocks)

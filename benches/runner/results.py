@@ -10,6 +10,7 @@ P50, P99 = "Median latency, ms", "p99 latency, ms"
 CPU, RATE = "CPU per operation, µs", "Operations per second"
 TIME, MEMORY, DISK = "Time, s", "Memory, MB", "Disk space, MB"
 CPU_TIME = "CPU time, ms"
+ANONYMOUS = "Anonymous memory, MB"
 
 # A section yields a metric, a row name and a value for each measurement.
 Samples = Iterator[tuple[str, str, float]]

@@ -1,5 +1,6 @@
-"""Formats results as Markdown tables."""
+"""Formats results as Markdown tables, and parses such tables."""
 
+import re
 from statistics import median
 
 from .results import Row, Table
@@ -7,6 +8,10 @@ from .results import Row, Table
 SERVERS = ("etcd", "before", "kelson")
 # Medians that differ by a smaller factor are within the noise.
 NOISE_FACTOR = 1.1
+RUN_COLUMN = "Run"
+FULL_RUN = "full"
+# The cells of a Markdown table, starting with its header.
+Cells = list[list[str]]
 
 
 def number(value: float) -> str:
@@ -46,3 +51,20 @@ def render(metric: str, table: Table, servers: tuple[str, ...] = SERVERS) -> str
         for name, row in table.items()
     ]
     return markdown([metric, *present, *(f"kelson ÷ {server}" for server in baselines)], rows)
+
+
+def parse(block: str, run: str = FULL_RUN) -> dict[str, Cells]:
+    """Returns a block's tables by metric. A table without a run column gets one, filled with `run`."""
+    found = {}
+    for table in re.findall(r"(?:^\|.*\n?)+", block, re.MULTILINE):
+        header, _, *rows = (line.strip("| ").split(" | ") for line in table.splitlines())
+        if header[-1] != RUN_COLUMN:
+            header.append(RUN_COLUMN)
+            rows = [[*row, run] for row in rows]
+        found[header[0]] = [header, *rows]
+    return found
+
+
+def median_of(text: str) -> float:
+    """Reads the median from the output of `cell`."""
+    return float(text.split()[0].replace(",", ""))

@@ -6,7 +6,7 @@ from statistics import mean
 
 from .. import host, tls
 from ..cluster import Member, form
-from ..results import CPU_TIME, DISK, MEMORY, P50, P99, TIME, Samples
+from ..results import ANONYMOUS, CPU_TIME, DISK, MEMORY, P50, P99, TIME, Samples
 from ..trial import Trial
 from .kubernetes import CPU_SHARE
 from .pods import FILL
@@ -58,6 +58,7 @@ def updates(trial: Trial, members: list[Member], row: str, rate: int, values: st
         yield P50, f"{row}, {name}", latency["p50"] / 1000
         yield P99, f"{row}, {name}", latency["p99"] / 1000
     yield MEMORY, row, max(host.memory_mb(member.pid) for member in members)
+    yield ANONYMOUS, row, max(host.memory_mb(member.pid, "RssAnon") for member in members)
     yield DISK, row, max(host.disk_mb(member.data) for member in members)
 
 

@@ -6,7 +6,7 @@ from statistics import median
 
 from .. import host
 from ..cluster import Member
-from ..results import DISK, MEMORY, TIME, Samples
+from ..results import ANONYMOUS, DISK, MEMORY, TIME, Samples
 from ..trial import Trial
 from .catch_up import join
 from .kubernetes import CPU_SHARE
@@ -40,6 +40,7 @@ def updates(trial: Trial, member: Member, keys: int, values: str, periods: int =
     with (
         host.sampling(lambda: host.disk_mb(member.data)) as disk,
         host.sampling(lambda: host.memory_mb(member.pid)) as memory,
+        host.sampling(lambda: host.memory_mb(member.pid, "RssAnon")) as anonymous,
         trial.generator(member, arguments) as generator,
     ):
         for index in range(COMPACTIONS):
@@ -55,6 +56,7 @@ def updates(trial: Trial, member: Member, keys: int, values: str, periods: int =
     yield DISK, "Peak during the updates", max(disk)
     yield "Bytes written per byte put", "Updates", written / (report["operations"] * VALUE_BYTES)
     yield MEMORY, "Peak during the updates", max(memory)
+    yield ANONYMOUS, "Peak during the updates", max(anonymous)
     yield MEMORY, "Peak, including loading", host.memory_mb(member.pid, "VmHWM")
     # Dividing by the scheduled time charges a server that falls behind for all of the work.
     yield CPU_SHARE, f"{rate:,} updates per second", 100 * cpu / seconds
@@ -98,7 +100,7 @@ def captured(trial: Trial) -> Samples:
         trial.fill(member, keys, f"{values} {FILL}")
         trial.settle()
         for metric, name, value in updates(trial, member, keys, values, REPORT_PERIODS_PER_COMPACTION):
-            if metric in (DISK, MEMORY, CPU_SHARE):
+            if metric in (DISK, MEMORY, ANONYMOUS, CPU_SHARE):
                 yield metric, f"{row}, {name.lower()}", value
 
 

@@ -4,7 +4,7 @@ import shutil
 
 from .. import binaries, host
 from ..cluster import Member
-from ..results import DISK, MEMORY, TIME, Samples
+from ..results import ANONYMOUS, DISK, MEMORY, TIME, Samples
 from ..trial import Trial
 
 
@@ -14,9 +14,11 @@ def footprint_and_restart(trial: Trial) -> Samples:
         yield TIME, "First start, empty directory", member.start()
         trial.settle()
         yield MEMORY, "Idle and empty", host.memory_mb(member.pid)
+        yield ANONYMOUS, "Idle and empty", host.memory_mb(member.pid, "RssAnon")
         trial.fill(member, keys)
         trial.settle()
         yield MEMORY, f"Idle with {keys:,} keys", host.memory_mb(member.pid)
+        yield ANONYMOUS, f"Idle with {keys:,} keys", host.memory_mb(member.pid, "RssAnon")
         yield MEMORY, f"Peak while loading {keys:,} keys", host.memory_mb(member.pid, "VmHWM")
         member.kill()
         yield DISK, f"{keys:,} keys", host.disk_mb(member.data)
