@@ -137,7 +137,8 @@ class PartialRun(unittest.TestCase):
             (replaced,) = (new for old, new in lines if old not in new)
             self.assertRegex(replaced, r"Idle and empty.* 1,000 \| 2,000 \| 2.00 \| `abc`, 1 × 5 s")
         difference = set(after["etcd-ahead"].splitlines()) ^ set(self.before["etcd-ahead"].splitlines())
-        self.assertEqual(difference, {"| [Idle and empty: memory, MB](#memory-disk-and-restart) | 1,000 | 2,000 | 2.00 |"})
+        expected = "| [Idle and empty: memory, MB](#memory-disk-and-restart) | 1,000 | 2,000 | 2.00 |"
+        self.assertEqual(difference, {expected})
         self.assertEqual(self.update(match="empty"), after)
 
     def test_the_committed_summaries_match_the_page(self) -> None:
