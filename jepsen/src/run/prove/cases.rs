@@ -118,7 +118,7 @@ fn mutants() -> Vec<Case> {
         mutant("duplicate-event", &plans::WATCH, &["watch/duplicate-event"]),
         mutant("wrong-prev", &plans::WATCH, &["watch/wrong-prev"]),
         mutant("early-progress", &plans::WATCH, &["watch/false-progress"]),
-        mutant("compaction-too-much", &plans::WATCH, &["revisions", "members/hash-differs"]),
+        mutant("compaction-too-much", &plans::WATCH, &["revisions", "watch", "members/hash-differs"]),
         mutant("compaction-off-by-one", &plans::WATCH, &["watch/skipped-event", "watch/missing-event"]),
         mutant("filter-forgotten", &plans::WATCH, &["watch/unwanted-event", "watch/wrong-event"]),
         mutant("version-goes-on", &plans::WATCH, &["revisions/wrong-fields"]),
