@@ -92,9 +92,14 @@ impl Trail {
         if !events.is_empty() {
             lines.push(format!("the request should {}", changes(&events, &subjects)));
         }
-        if let Request::Txn(request) = &record.request {
+        if let (Request::Txn(request), Outcome::Rejected(error)) = (&record.request, expected)
+            && let Some(cause) = txn::cause(request, &record.user, error, model)
+        {
+            lines.push(format!("the transaction must be rejected because of {cause}"));
+        } else if let Request::Txn(request) = &record.request {
+            let focus = summary.strip_prefix("responses[").and_then(|rest| rest.split_once(']')?.0.parse().ok());
             lines.push(format!("at revision {}, the transaction must run like this:", model.store.revision()));
-            let mut steps = txn::evaluation(request, model).into_iter();
+            let mut steps = txn::evaluation(request, focus, model).into_iter();
             lines.extend(steps.by_ref().take(EVALUATION_LINES_MAX).map(|step| format!("  {step}")));
             lines.extend(steps.next().map(|_| "  and so on".into()));
         }
@@ -159,7 +164,12 @@ impl Trail {
             failed += usize::from(!is_acknowledged);
             is_acknowledged || failed <= RELATED_MAX / 3
         };
-        self.writes.iter().filter(is_related).filter(is_shown).take(RELATED_MAX).collect()
+        // The writes after a wrong event did not lead to it.
+        let event =
+            summary.split_once(" at revision ").and_then(|(_, rest)| rest.split_once(']')?.0.parse::<i64>().ok());
+        let is_later =
+            |write: &&Write| event.is_some_and(|event| write.record.revision().is_none_or(|own| own > event));
+        self.writes.iter().skip_while(is_later).filter(is_related).filter(is_shown).take(RELATED_MAX).collect()
     }
 
     fn list(&self, related: &[&Write], subjects: &[Value]) -> Vec<String> {

@@ -25,12 +25,10 @@ pub fn brief(request: &Request, subjects: &[Value]) -> String {
     format!("KV/Txn with {} operations in all branches{including}{}", ops.len(), named.join(", "))
 }
 
-/// Returns each comparison with its result, and the operations of the branch that must run.
-pub fn evaluation(txn: &pb::TxnRequest, model: &Model) -> Vec<String> {
-    let holds = |compare: &pb::Compare| {
-        let alone = pb::TxnRequest { compare: vec![compare.clone()], ..Default::default() };
-        model.store.begin().txn(&alone, &model.leases, None).is_ok_and(|response| response.succeeded)
-    };
+/// Returns each comparison with its result, and the operations of the branch that must run. It
+/// omits the reads other than operation `focus`, if that is given.
+pub fn evaluation(txn: &pb::TxnRequest, focus: Option<usize>, model: &Model) -> Vec<String> {
+    let holds = |compare: &pb::Compare| is_true(compare, model);
     let line = |compare| format!("if {}: {}, because {}", condition(compare), holds(compare), stored(compare, model));
     let mut lines: Vec<String> = txn.compare.iter().map(line).collect();
     let (name, branch) =
@@ -40,15 +38,40 @@ pub fn evaluation(txn: &pb::TxnRequest, model: &Model) -> Vec<String> {
     }
     for (index, op) in branch.iter().enumerate() {
         match &op.request {
+            Some(op) if focus.is_some_and(|focus| focus != index) && !request_of(op).may_write() => {}
             Some(Op::RequestTxn(nested)) => {
                 lines.push(format!("{name}[{index}]: a nested transaction"));
-                lines.extend(evaluation(nested, model).iter().map(|line| format!("  {line}")));
+                lines.extend(evaluation(nested, None, model).iter().map(|line| format!("  {line}")));
             }
             Some(op) => lines.push(format!("{name}[{index}]: {}", request_of(op))),
             None => lines.push(format!("{name}[{index}]: no operation")),
         }
     }
     lines
+}
+
+/// Returns the path and text of the first part that alone gets `error`, in any branch.
+pub fn cause(txn: &pb::TxnRequest, user: &str, error: &str, model: &Model) -> Option<String> {
+    let fails = |txn| model.clone().apply(user, &Request::Txn(txn), None).err() == Some(error);
+    for (index, compare) in txn.compare.iter().enumerate() {
+        if fails(pb::TxnRequest { compare: vec![compare.clone()], ..Default::default() }) {
+            return Some(format!("compare[{index}]: {}", condition(compare)));
+        }
+    }
+    for (name, branch) in [("success", &txn.success), ("failure", &txn.failure)] {
+        for (index, op) in branch.iter().enumerate() {
+            let mut alone = pb::TxnRequest { compare: txn.compare.clone(), ..Default::default() };
+            let list = if name == "success" { &mut alone.success } else { &mut alone.failure };
+            list.push(op.clone());
+            if fails(alone) {
+                return Some(match op.request.as_ref()? {
+                    Op::RequestTxn(nested) => format!("{name}[{index}].{}", cause(nested, user, error, model)?),
+                    op => format!("{name}[{index}]: {}", request_of(op)),
+                });
+            }
+        }
+    }
+    None
 }
 
 fn request_of(op: &Op) -> Request {
@@ -82,9 +105,20 @@ fn condition(compare: &pb::Compare) -> String {
     format!("{target}({}{end}) {operator} {operand}", Value::Bytes(compare.key.to_vec()))
 }
 
+fn is_true(compare: &pb::Compare, model: &Model) -> bool {
+    let alone = pb::TxnRequest { compare: vec![compare.clone()], ..Default::default() };
+    model.store.begin().txn(&alone, &model.leases, None).is_ok_and(|response| response.succeeded)
+}
+
+/// Shows the first key for which the comparison is false, or else all compared keys.
 fn stored(compare: &pb::Compare, model: &Model) -> String {
     let range =
         pb::RangeRequest { key: compare.key.clone(), range_end: compare.range_end.clone(), ..Default::default() };
-    let response = Value::of_message("RangeResponse", &model.store.begin().range(&range, None).unwrap_or_default());
+    let mut response = model.store.begin().range(&range, None).unwrap_or_default();
+    let of_key = |key| pb::Compare { key, range_end: Default::default(), ..compare.clone() };
+    if let Some(kv) = response.kvs.iter().find(|kv| !is_true(&of_key(kv.key.clone()), model)) {
+        response.kvs = vec![kv.clone()];
+    }
+    let response = Value::of_message("RangeResponse", &response);
     response.field("kvs").map_or("no such key exists".into(), |kvs| format!("the store has {kvs}"))
 }
