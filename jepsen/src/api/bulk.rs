@@ -106,6 +106,26 @@ pub fn request(requests: &mut Requests) -> Request {
     }
 }
 
+/// Returns writes for a member to miss. A long backlog takes several Raft messages.
+pub fn backlog(is_long: bool) -> Vec<Request> {
+    let mut random = Random::new(0);
+    let sizes: &[usize] = if is_long { &[200_000; 8] } else { &[] };
+    let values = sizes.iter().map(|bytes| placeholder(&mut random, *bytes)).chain(["last".into()]);
+    values.map(|value| Request::Put(put("s/backlog".into(), value, 0))).collect()
+}
+
+/// Returns a write of many keys, two stages that each change a few of them, and their deletion.
+pub fn sparse_changes() -> [Vec<Request>; 4] {
+    let mut random = Random::new(0);
+    let key = |index: usize| Bytes::from(format!("s/{index:03}"));
+    let mut write = |index| put(key(index), format!("{:x}{:x}", random.next(), random.next()).into(), 0);
+    let all = Request::Txn(txn((0..BATCH_KEYS).map(&mut write).map(Op::RequestPut)));
+    // The put comes last, because a compaction keeps a deletion at its own revision.
+    let mut few =
+        |at| vec![delete(key(at), Bytes::new()), delete(key(at + 2), key(at + 4)), Request::Put(write(at + 5))];
+    [vec![all], few(0), few(BATCH_KEYS / 2), vec![delete("s/".into(), "s0".into())]]
+}
+
 /// Returns stages of requests that thin the keys out, and then remove the rest.
 pub fn shrink() -> [Vec<Request>; 2] {
     let mut thin = vec![Request::LeaseRevoke(pb::LeaseRevokeRequest { id: LEASE }), delete(cold(0), cold(COLD / 3))];

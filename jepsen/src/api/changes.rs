@@ -236,27 +236,27 @@ fn fixtures(number: u32) -> Request {
     txn(names.map(|name| Op::RequestPut(put(&format!("r{number}/{name}"), 0))))
 }
 
-fn put(key: &str, lease: i64) -> pb::PutRequest {
+pub(super) fn put(key: &str, lease: i64) -> pb::PutRequest {
     pb::PutRequest { key: key.to_owned().into(), value: format!("{key} {lease}").into(), lease, ..Default::default() }
 }
 
-fn delete(key: &str, end: &str) -> pb::DeleteRangeRequest {
+pub(super) fn delete(key: &str, end: &str) -> pb::DeleteRangeRequest {
     pb::DeleteRangeRequest { key: key.to_owned().into(), range_end: end.to_owned().into(), prev_kv: false }
 }
 
-fn ops(ops: impl IntoIterator<Item = Op>) -> Vec<pb::RequestOp> {
+pub(super) fn ops(ops: impl IntoIterator<Item = Op>) -> Vec<pb::RequestOp> {
     ops.into_iter().map(|op| pb::RequestOp { request: Some(op) }).collect()
 }
 
-fn txn(success: impl IntoIterator<Item = Op>) -> Request {
+pub(super) fn txn(success: impl IntoIterator<Item = Op>) -> Request {
     Request::Txn(pb::TxnRequest { success: ops(success), ..Default::default() })
 }
 
-fn grant(id: i64, ttl: i64) -> Request {
+pub(super) fn grant(id: i64, ttl: i64) -> Request {
     Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl })
 }
 
-fn revoke(id: i64) -> Request {
+pub(super) fn revoke(id: i64) -> Request {
     Request::LeaseRevoke(pb::LeaseRevokeRequest { id })
 }
 

@@ -21,11 +21,11 @@ pub const ALARM_MEMBERS: [u64; 2] = [12_345, 12_346];
 /// Long enough that no lease expires during a run.
 const TTL_SECONDS: i64 = 1_000_000;
 /// A lease that is never revoked, so that a restart has to load it instead of replaying its grant.
-const STABLE_LEASE: i64 = 1000;
+pub const STABLE_LEASE: i64 = 1000;
 /// A lease that is never granted.
 const MISSING_LEASE: i64 = 997;
 /// A user and a role that are never deleted, for the same reason.
-const STABLE_NAME: &str = "stable";
+pub const STABLE_NAME: &str = "stable";
 /// That role's ranges, which cover each permission type and each form of a range.
 const STABLE_RANGES: [(&str, &str); 5] = [("k/", "k/100"), ("k/050", "k0"), ("a", "d"), ("x", ""), ("zz", "\0")];
 /// That user's second role, which random requests change.
@@ -38,6 +38,8 @@ const HISTORY_MAX: i64 = 600;
 const DELETED_KEYS_MAX: usize = 150;
 /// Maximum number of leases with server-chosen IDs.
 const CHOSEN_LEASES_MAX: usize = 2;
+/// The keys in a range of [`Generator::narrow_reads`].
+const NARROW_KEYS: usize = 8;
 /// The number of choices for [`Generator::access_change`].
 pub const ACCESS_CHANGES: usize = 10;
 
@@ -390,6 +392,29 @@ impl Generator {
         }
         let users = model.auth.users.iter().filter(|(_, user)| user.password.is_some()).map(|(name, _)| name.as_str());
         self.random().pick(&users.chain([""]).collect::<Vec<_>>()).into()
+    }
+
+    /// Returns a page and the history of a few keys. A server may take them from indexes that a
+    /// read of all keys does not use.
+    pub fn narrow_reads(&mut self, model: &Model) -> Vec<Request> {
+        let kvs = model.store.kvs();
+        let at = self.random().below(kvs.len().max(1));
+        let Some(key) = kvs.get(at).map(|kv| kv.key.clone()) else { return Vec::new() };
+        let end = kvs.get(at + NARROW_KEYS).filter(|_| self.random().percent(60));
+        let revision = model.store.oldest();
+        let page = pb::RangeRequest { key: key.clone(), range_end: "\0".into(), limit: 2, ..Default::default() };
+        let history = pb::WatchCreateRequest {
+            key,
+            range_end: end.map(|kv| kv.key.clone()).unwrap_or_default(),
+            start_revision: revision + 1,
+            prev_kv: true,
+            ..Default::default()
+        };
+        vec![
+            Request::Range(page.clone()),
+            Request::Range(pb::RangeRequest { revision, ..page }),
+            Request::WatchCreate(history),
+        ]
     }
 
     /// Returns reads of all observable state, each with its user.

@@ -21,12 +21,14 @@ mod message;
 mod model;
 #[path = "../../../tests/differential/requests.rs"]
 mod requests;
+mod rules;
 mod support;
 #[cfg(test)]
 mod tests;
 mod transport;
 mod values;
 
+pub use self::bulk::{backlog, sparse_changes};
 pub use self::changes::{Action, Round};
 pub use self::checker::{Checker, Failure, HORIZON};
 pub use self::driver::{Driver, HeldWatch, Scenario};

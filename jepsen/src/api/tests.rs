@@ -60,6 +60,18 @@ fn put(key: &'static str) -> Request {
 }
 
 #[test]
+fn report_names_the_operation_that_must_fail_a_transaction() {
+    use pb::request_op::Request as Op;
+    let failure = changes::ops(["a", ""].map(|key| Op::RequestPut(changes::put(key, 0))));
+    let request = changes::txn([Op::RequestTxn(pb::TxnRequest { failure, ..Default::default() })]);
+    let mut server = Server::new();
+    let record = server.record(&request, Outcome::Ok(Response::Txn(Default::default())));
+    server.checker.push(&[record]);
+    let text = anomaly_text(&server);
+    assert!(text.contains("must be rejected because of success[0].failure[1]: KV/Put"), "{text}");
+}
+
+#[test]
 fn indeterminate_write_may_apply_late_but_only_once() {
     let mut server = Server::new();
     server.time_out(&put("a"));

@@ -9,6 +9,8 @@ use crate::history::stream::Stream;
 /// Maximum number of anomalies kept per checker, apart from the first of each type. Further ones
 /// are only counted.
 const ANOMALIES_MAX: usize = 50;
+/// The number of reasons for an unknown result that are printed. It covers all of the `pairs` checker.
+const REASONS_PRINTED: usize = 5;
 /// Number of anomalies printed per checker, unless there are more types.
 const PRINTED: usize = 3;
 
@@ -204,7 +206,7 @@ impl std::fmt::Display for Finding {
                 to.write_str(&anomaly.details.replace('\n', "\n    "))?;
             }
         }
-        for why in self.undecided.iter().take(4) {
+        for why in self.undecided.iter().take(REASONS_PRINTED) {
             // The result stays valid if an exact checker covers the same property. See `judge`.
             let does_not_count = if self.judgement == Judgement::Valid { " (covered by another checker)" } else { "" };
             write!(to, "\n    unknown{does_not_count}: {why}")?;

@@ -7,6 +7,9 @@ use crate::history::pairs::{Pairs, Rebuild};
 /// Counts the confirmed pairs and names the others.
 pub fn check(pairs: &Pairs) -> Finding {
     let mut finding = Finding::new("pairs");
+    if let Some(text) = &pairs.interruption {
+        finding.undecided(text.clone());
+    }
     for rebuild in Rebuild::ALL {
         let missing = pairs.missing(rebuild);
         finding.checked += (pairs.confirmed.len() - missing.len()) as u64;
@@ -42,5 +45,7 @@ mod tests {
         assert_eq!(check(&pairs).judgement, Judgement::Unknown);
         pairs.unsupported.insert("role deletion".into());
         assert_eq!(check(&pairs).judgement, Judgement::Valid);
+        pairs.interruption = Some("--overtime has run out".into());
+        assert_eq!(check(&pairs).judgement, Judgement::Unknown);
     }
 }

@@ -81,7 +81,7 @@ pub enum Command {
         #[command(flatten)]
         run: RunArgs,
     },
-    /// Run a suite of cluster tests with faults: `smoke` (under ten minutes), `nightly` (two hours),
+    /// Run a suite of cluster tests with faults: `smoke` (about 15 minutes), `nightly` (two hours),
     /// `pressure` (about ten minutes) or `endurance` (for --time)
     #[command(after_help = SUITE_EXAMPLES)]
     Suite {
@@ -109,6 +109,10 @@ pub enum Command {
         /// Override the workload duration of each run, such as 20s
         #[arg(long, value_parser = duration)]
         each: Option<Duration>,
+        /// Maximum extra time of each run of smoke or nightly [default: 90s for faults that have not
+        /// taken effect yet; the api workload's script runs in full]
+        #[arg(long, value_parser = duration)]
+        overtime: Option<Duration>,
         #[command(flatten)]
         endurance: EnduranceArgs,
     },
@@ -268,9 +272,9 @@ pub struct EnduranceArgs {
 
 #[derive(Clone, Copy, ValueEnum)]
 pub enum SuiteName {
-    /// Twelve runs of 40 s and one of 20 s
+    /// Twelve runs of 40 s, one of 20 s, and the api workload for at least 120 s
     Smoke,
-    /// Every workload five times, 90 s each
+    /// Every workload five times, and four runs in a degraded environment, 90 s each
     Nightly,
     /// Members with 256 MiB of memory and small disks, and a store that fills 70% of either
     Pressure,

@@ -53,7 +53,9 @@ pub async fn run(command: Command) -> anyhow::Result<Verdict> {
         }
         Command::Migrate { args } => migrate::run(args.options()?).await,
         Command::Run { run } => run_workloads(run).await,
-        Command::Suite { suite, target, only, tls, seed, dirs, out, each, endurance } => {
+        Command::Suite { suite, target, only, tls, seed, dirs, out, each, overtime, endurance } => {
+            let is_fixed = matches!(suite, SuiteName::Smoke | SuiteName::Nightly);
+            anyhow::ensure!(is_fixed || overtime.is_none(), "--overtime applies only to the smoke and nightly suites");
             if matches!(suite, SuiteName::Pressure) {
                 pressure::enter_mount_namespace()?;
             }
@@ -96,7 +98,8 @@ pub async fn run(command: Command) -> anyhow::Result<Verdict> {
                 }
             };
             let supported = supported(&template);
-            suite::run(suite::Options { suite, only, template, seed, directories, supported, each, out }).await
+            suite::run(suite::Options { suite, only, template, seed, directories, supported, each, overtime, out })
+                .await
         }
         Command::Prove { only, binary, etcd, etcd_3_5_0, etcd_3_5_1, good, bad, out, list } => {
             let mutants = || jepsen::locate::in_checkout("target/mutants/debug/kelson");

@@ -27,8 +27,10 @@ fn stored(dir: &std::path::Path) -> anyhow::Result<RunArgs> {
     };
     // The stored arguments may say `--workload all`.
     args.workload = workload;
-    // Earlier releases stored no limit.
-    args.overtime.get_or_insert(OVERTIME_MAX);
+    // Earlier releases stored no limit. The api script must not get one.
+    if args.workload != jepsen::workload::Kind::Api.name() {
+        args.overtime.get_or_insert(OVERTIME_MAX);
+    }
     args.schedule = Some(dir.join(chaos::SCHEDULE)).filter(|path| path.exists());
     Ok(args)
 }

@@ -30,8 +30,8 @@ pub struct RunArgs {
     /// Duration of each workload, such as 20s or 2m
     #[arg(long, value_parser = duration, default_value = "20s")]
     pub time: Duration,
-    /// Maximum extra time for faults that have not taken effect yet [default: half of --time, from
-    /// 10s to 90s]
+    /// Maximum extra time for faults that have not taken effect yet, and for the api workload's script
+    /// [default: for faults, half of --time, from 10s to 90s; the script runs in full]
     #[arg(long, value_parser = duration)]
     pub overtime: Option<Duration>,
     /// Test members that are already running, such as 127.0.0.1:2379; the store must be empty
@@ -202,6 +202,7 @@ pub async fn run_workloads(args: RunArgs) -> anyhow::Result<Verdict> {
             sha256: String::new(),
             seed: args.seed,
             time: args.time,
+            overtime: args.overtime,
             clients: args.clients,
             rate: args.rate,
             readers: args.readers,
@@ -218,7 +219,7 @@ pub async fn run_workloads(args: RunArgs) -> anyhow::Result<Verdict> {
             (Some(template), Some(members)) => {
                 let directories = rules(args.dirs, template);
                 let (template, kinds, schedule) = (template.clone(), faults.clone(), schedule.clone());
-                let overtime = args.overtime.unwrap_or((args.time / 2).clamp(OVERTIME_MIN, OVERTIME_MAX));
+                let overtime = (args.time / 2).clamp(OVERTIME_MIN, OVERTIME_MAX);
                 let options = chaos::Options { template, members, kinds, schedule, directories, load: options };
                 chaos::run_with_overtime(options, overtime).await
             }

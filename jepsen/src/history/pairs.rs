@@ -43,6 +43,8 @@ pub struct Pairs {
     pub unsupported: BTreeSet<String>,
     /// The rebuilds that the harness can force and confirm on this cluster.
     pub required: BTreeSet<Rebuild>,
+    /// The reason and the step, if the script stopped early without an anomaly.
+    pub interruption: Option<String>,
 }
 
 impl Pairs {

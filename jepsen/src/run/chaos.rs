@@ -98,8 +98,9 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
     run_with_overtime(options, OVERTIME_MAX).await
 }
 
-/// Like [`run`], with a limit on the extra time for faults that have not taken effect.
+/// Like [`run`], with a default for the extra time for faults that have not taken effect.
 pub async fn run_with_overtime(mut options: Options, overtime: Duration) -> anyhow::Result<Verdict> {
+    let overtime = options.load.overtime.unwrap_or(overtime);
     let has_users = options.load.kind.has_users();
     let is_api = options.load.kind == crate::workload::Kind::Api;
     options.kinds.retain(|kind| {
@@ -118,7 +119,10 @@ pub async fn run_with_overtime(mut options: Options, overtime: Duration) -> anyh
     let arguments = options.arguments(&dir);
     let Options { mut template, members, kinds, schedule: given, directories, mut load } = options;
     load.arguments = arguments;
-    load.arguments.push(format!("--overtime={}s", overtime.as_secs()));
+    // The flag would also limit the script of a replay.
+    if !is_api || load.overtime.is_some() {
+        load.arguments.push(format!("--overtime={}s", overtime.as_secs()));
+    }
     if is_api && template.is_kelson() {
         template.arguments.insert(0, super::api::FREQUENT_PROGRESS.into());
     }

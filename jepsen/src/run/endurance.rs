@@ -118,7 +118,7 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
         let run_started = Instant::now();
         let entry = options.entry(number);
         let out = dir.join(&format!("{number:04}-{}-{}", entry.workload.name(), entry.members));
-        let run = one(&options.template, options.directories, &entry, out).await?;
+        let run = one(&options.template, options.directories, &entry, None, out).await?;
         if run.standing == RunStatus::Valid {
             compact(&run.dir)?;
         }

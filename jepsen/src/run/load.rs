@@ -82,6 +82,8 @@ pub struct Options {
     pub seed: u64,
     /// Duration of the workload.
     pub time: Duration,
+    /// The user's limit on the extra time for faults and for the `api` script.
+    pub overtime: Option<Duration>,
     /// Number of clients.
     pub clients: u32,
     /// Maximum requests per second across all clients.
@@ -225,7 +227,7 @@ pub async fn record(options: Options, cluster: Option<Arc<Cluster>>) -> anyhow::
         samplers.spawn(sample(own(node).await?, node, run_state.clone()));
     }
     let time = match &mut api {
-        Some(run) => run.begin(options.time).await?,
+        Some(run) => run.begin(options.time, options.overtime).await?,
         None => options.time,
     };
     let api = api.map(|run| tokio::spawn(run.load(stop_api.clone())));

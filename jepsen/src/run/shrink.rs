@@ -141,7 +141,7 @@ impl Trial {
             }
             self.runs += 1;
             let out = self.options.out.join(format!("try-{}", self.runs));
-            let run = one(&self.options.template, self.options.directories, &entry, out.clone()).await?;
+            let run = one(&self.options.template, self.options.directories, &entry, None, out.clone()).await?;
             let failed = run.standing == RunStatus::Invalid
                 && (self.options.checkers.is_empty()
                     || run.tally.invalid.keys().any(|checker| self.options.checkers.contains(checker)));

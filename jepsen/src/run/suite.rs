@@ -1,4 +1,4 @@
-//! Fixed suites of cluster runs, executed in sequence and then summarized. `smoke` takes about 12
+//! Fixed suites of cluster runs, executed in sequence and then summarized. `smoke` takes about 15
 //! minutes and `nightly` about two hours.
 
 use std::collections::BTreeSet;
@@ -100,6 +100,8 @@ pub struct Options {
     pub supported: Vec<Nemesis>,
     /// Overrides the workload duration of each run.
     pub each: Option<Duration>,
+    /// Limits the extra time of each run.
+    pub overtime: Option<Duration>,
     /// The output directory for all runs.
     pub out: Option<PathBuf>,
 }
@@ -251,7 +253,7 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
             entry.workload.name(),
             entry.time
         );
-        one(&options.template, options.directories, &entry, out).await?;
+        one(&options.template, options.directories, &entry, options.overtime, out).await?;
     }
     let verdict = conclude(&dir)?;
     if !options.only.is_empty() {
@@ -301,6 +303,7 @@ pub(super) async fn one(
     template: &Template,
     directories: Directories,
     entry: &Entry,
+    overtime: Option<Duration>,
     out: PathBuf,
 ) -> anyhow::Result<Run> {
     let load = load::Options {
@@ -312,6 +315,7 @@ pub(super) async fn one(
         sha256: String::new(),
         seed: entry.seed,
         time: entry.time,
+        overtime,
         clients: entry.clients,
         rate: entry.rate,
         readers: entry.readers,

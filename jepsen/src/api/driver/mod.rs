@@ -260,6 +260,10 @@ impl Driver {
 
     async fn read_back(&mut self) -> Option<()> {
         let mut requests = self.generator.read_back(self.checker.model());
+        if self.is_scripted {
+            let reads = self.generator.narrow_reads(self.checker.model());
+            requests.extend(reads.into_iter().map(|read| (ROOT.to_owned(), read)));
+        }
         requests.extend(self.probes.iter().cloned());
         self.perform_all(&requests).await?;
         self.barrier().await?;

@@ -8,8 +8,8 @@ use pb::watch_create_request::FilterType;
 use tokio::time::Instant;
 
 use super::{Driver, Generator, Outcome, Phase, ROOT, Request, Response, Stream, pb};
-use crate::api::bulk;
 use crate::api::model::{TTL_MAX_SECONDS, waiter_key};
+use crate::api::{bulk, rules};
 use crate::proto::{v3electionpb as election, v3lockpb as lock};
 
 /// The time for which a second session must stay blocked.
@@ -43,6 +43,8 @@ pub enum Scenario {
     Access,
     /// Random requests meet each alarm, which a short run may otherwise never raise under load.
     Alarms,
+    /// The enumerated comparisons, ranges, writes and invalid requests, under many watches.
+    Rules,
     /// A fixed number of random requests in a new phase.
     Random,
 }
@@ -80,6 +82,7 @@ impl Driver {
                     done
                 }
                 Scenario::Retry => self.retry().await,
+                Scenario::Rules => self.rules().await,
                 Scenario::Churn => self.churn().await,
                 Scenario::Shrink => self.shrink().await,
                 Scenario::Access => self.access().await,
@@ -105,7 +108,7 @@ impl Driver {
         Some(())
     }
 
-    async fn send_all(&mut self, requests: impl IntoIterator<Item = Request>) -> Option<()> {
+    pub(super) async fn send_all(&mut self, requests: impl IntoIterator<Item = Request>) -> Option<()> {
         for request in requests {
             self.send(ROOT, request).await?;
         }
@@ -149,7 +152,23 @@ impl Driver {
         Some(())
     }
 
+    async fn rules(&mut self) -> Option<()> {
+        self.send_all(rules::fixtures()).await?;
+        let reads = [rules::ranges(self.checker.model()), rules::comparisons(self.checker.model())].concat();
+        self.perform_all(&Vec::from_iter(reads.into_iter().map(|read| (ROOT.to_owned(), read)))).await?;
+        let watches = rules::watches(self.checker.model().store.revision() + 1);
+        self.watch_all(&watches, [rules::writes(), rules::invalid()].concat()).await?;
+        // The same watches now begin in the history.
+        self.watch_all(&watches, rules::clean_up()).await
+    }
+
     async fn access(&mut self) -> Option<()> {
+        if self.checker.model().auth.is_enabled {
+            let mut requests = rules::access();
+            // Root would be allowed to make these changes.
+            requests.retain(|(user, _)| !user.is_empty() || !self.needs_tokens);
+            self.perform_all(&requests).await?;
+        }
         // Choice 5 grants full access, which each of the others then changes.
         for choice in [0, 1, 2, 3, 4, 6] {
             self.change_access(5).await?;

@@ -3,9 +3,11 @@
 
 use std::time::Duration;
 
+use pb::request_op::Request as Op;
 use tokio::time::{Instant, sleep};
 
 use super::{BACKOFF, Driver, Outcome, ROOT, Request, Stream, pb};
+use crate::api::changes::{ops, txn};
 use crate::api::model::waiter_key;
 
 /// The shortest TTL that etcd grants with its default election timeout.
@@ -49,6 +51,28 @@ impl Driver {
         }
         let last = self.history.last()?.last()?;
         Some(is_repeated || last.request == *request && matches!(last.outcome, Outcome::Ok(_)))
+    }
+
+    /// Sends each kind of linearizable read to `node`, without waiting for it to catch up. It makes
+    /// one attempt. Auth must be off.
+    pub async fn read_at_once(&mut self, node: u32) -> Option<()> {
+        self.node = node;
+        let one = pb::RangeRequest { key: "s/backlog".into(), ..Default::default() };
+        let local = pb::RangeRequest { serializable: true, ..one.clone() };
+        let reads = [
+            Request::Range(one.clone()),
+            Request::Range(pb::RangeRequest { range_end: "\0".into(), count_only: true, ..one.clone() }),
+            Request::Range(pb::RangeRequest { revision: self.checker.model().store.revision(), ..one.clone() }),
+            Request::RangeStream(one.clone()),
+            // One linearizable range makes a transaction linearizable, in either branch.
+            txn([local.clone(), one.clone()].map(Op::RequestRange)),
+            Request::Txn(pb::TxnRequest {
+                compare: Vec::new(),
+                success: ops([Op::RequestRange(local)]),
+                failure: ops([Op::RequestRange(one)]),
+            }),
+        ];
+        self.send_concurrently("", &reads).await
     }
 
     /// Compacts at the current revision. Returns false if the server rejected that.

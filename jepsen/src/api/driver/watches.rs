@@ -49,6 +49,29 @@ impl Driver {
         Some(())
     }
 
+    /// Opens the watches on one stream, sends the requests, and reads each watch. Auth must be off.
+    pub(super) async fn watch_all(&mut self, watches: &[pb::WatchCreateRequest], requests: Vec<Request>) -> Option<()> {
+        let (record, mut stream) = self.call("", Request::WatchCreate(watches[0].clone()), self.timeout()).await;
+        let twin = created(watches[0].clone(), &record.outcome);
+        self.commit(vec![record])?;
+        let mut open = Vec::new();
+        if let Some(twin) = twin.filter(|_| !self.skips_watches()) {
+            for create in watches {
+                let outcome = self.continue_stream("", &mut stream, Request::WatchAdd(create.clone())).await?;
+                open.extend(created(create.clone(), &outcome));
+            }
+            // The other watches of the same range must continue.
+            self.continue_stream("", &mut stream, cancel(&twin)).await?;
+        }
+        self.send_all(requests).await?;
+        for create in open {
+            if create.start_revision <= self.checker.model().store.revision() && !self.skips_watches() {
+                self.continue_stream("", &mut stream, Request::WatchEvents(create)).await?;
+            }
+        }
+        Some(())
+    }
+
     async fn watched_requests(&mut self, count: usize) -> Option<()> {
         for _ in 0..count {
             let request = self.generator.watched(self.checker.model());

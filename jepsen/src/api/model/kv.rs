@@ -225,8 +225,9 @@ impl Txn<'_> {
     }
 
     pub fn delete(&mut self, request: &pb::DeleteRangeRequest) -> pb::DeleteRangeResponse {
-        let removed = self.next.kvs.extract_if(.., |kv| contains(&request.key, &request.range_end, &kv.key));
-        let removed: Vec<KeyValue> = removed.map(Arc::unwrap_or_clone).collect();
+        let from = self.next.kvs.partition_point(|kv| kv.key < request.key);
+        let count = self.next.range(&request.key, &request.range_end).count();
+        let removed: Vec<KeyValue> = self.next.kvs.drain(from..from + count).map(Arc::unwrap_or_clone).collect();
         for old in &removed {
             let kv = KeyValue { key: old.key.clone(), mod_revision: self.store.revision() + 1, ..Default::default() };
             self.next.events.push(Event { r#type: EventType::Delete.into(), kv: Some(kv), prev_kv: Some(old.clone()) });

@@ -15,7 +15,7 @@ use pb::alarm_request::AlarmAction;
 use pb::request_op::Request as Op;
 
 pub use self::concurrency::waiter_key;
-pub use self::validate::REQUEST_BYTES_MAX;
+pub use self::validate::{REQUEST_BYTES_MAX, TXN_OPS_MAX};
 use super::errors;
 use super::message::{Request, Response, leaves};
 use crate::proto::etcdserverpb as pb;

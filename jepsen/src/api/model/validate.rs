@@ -8,7 +8,7 @@ use super::{Op, Predicted, Request, contains, ensure, errors, leaves, pb};
 use crate::api::values::padded_len;
 
 /// The default of `--max-txn-ops`.
-const TXN_OPS_MAX: usize = 128;
+pub const TXN_OPS_MAX: usize = 128;
 /// The default of `--max-request-bytes`.
 pub const REQUEST_BYTES_MAX: usize = 1536 << 10;
 

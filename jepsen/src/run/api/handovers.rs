@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::control::{cut, heal, links_of};
-use super::{POLL_INTERVAL, Run, WAIT_MAX};
+use super::{OutOfTime, POLL_INTERVAL, Run, WAIT_MAX};
 use crate::check::once::{self, PREFIX};
 use crate::client::Client;
 use crate::cluster::Cluster;
@@ -103,20 +103,24 @@ impl Writers {
 
 impl Run {
     /// Runs all handovers. Auth and alarms must be off.
-    pub(super) async fn hand_over(&self, cluster: &Cluster) -> anyhow::Result<()> {
+    pub(super) async fn hand_over(&mut self, cluster: &Cluster) -> anyhow::Result<()> {
         // A login before each request would wait for the partition to heal.
         let credentials = cluster.credentials().map(|credentials| credentials.clone().without_user());
         let connect = |member| Client::connect_lazy(&cluster.url(member), credentials.as_ref(), TIMEOUT);
         let clients = (0..self.nodes).map(connect).collect::<Result<_, _>>()?;
         let mut writers = Writers { clients, windows: self.windows.clone(), tasks: JoinSet::new(), sent: 0 };
         for (number, (handover, name)) in (0..).zip(HANDOVERS) {
+            if self.check_time().is_err() {
+                writers.settle(WAIT_MAX).await?;
+                return Err(OutOfTime.into());
+            }
             let in_flight = self.change_leader(cluster, &mut writers, handover, number).await?;
             self.announce(&format!("leader change after {name}, with {in_flight} puts in flight"));
             writers.settle(SETTLE_MAX).await?;
             // A later snapshot install could repair a member.
             self.list_puts(&writers).await?;
             if let Some(anomaly) = once::check(&self.windows.requests()).anomalies.first() {
-                eprintln!("jepsen: {}: {}", anomaly.name, anomaly.text);
+                println!("ANOMALY: {}: {}", anomaly.name, anomaly.text);
                 break;
             }
         }

@@ -8,20 +8,25 @@
 mod control;
 mod evidence;
 mod handovers;
+mod lag;
 mod membership;
 mod rebuilds;
+mod renewals;
+mod restarts;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use rustix::process::Signal;
 use tokio::sync::watch;
 
 pub use self::rebuilds::prepare;
-use crate::api::{Driver, Round, Scenario};
+use crate::api::{Driver, Request, Round, Scenario};
+use crate::client::ROOT;
 use crate::cluster::Cluster;
 use crate::history::pairs::Pairs;
 use crate::nemesis::schedule::Kind;
-use crate::nemesis::{FAILURE_PREFIX, HARNESS, SUSPECT_PREFIX, Windows};
+use crate::nemesis::{FAILURE_PREFIX, SUSPECT_PREFIX, Windows};
 
 /// Makes periodic progress notifications frequent enough for the workload's short watches.
 pub const FREQUENT_PROGRESS: &str = "--watch-progress-notify-interval=100ms";
@@ -31,6 +36,8 @@ const WAIT_MAX: Duration = Duration::from_secs(40);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The random faults get this much of the run's time, however long the script has taken.
 const LOAD_TIME_MIN: Duration = Duration::from_secs(10);
+/// The approximate time that the scripted parts need with three members of a release build.
+const SCRIPT_TIME: Duration = Duration::from_secs(120);
 /// Repetitions of [`Scenario::Random`] that even a short run on a busy host has.
 const RANDOM_PHASES_MIN: usize = 3;
 /// Further ones follow up to this number, or until they have taken half of the run's time.
@@ -40,6 +47,11 @@ const RANDOM_PHASES_MAX: usize = 12;
 #[derive(Debug, thiserror::Error)]
 #[error("the script has stopped")]
 struct Stopped;
+
+/// Ends the script before a step that would begin after the run's time limit.
+#[derive(Debug, thiserror::Error)]
+#[error("--overtime has run out")]
+struct OutOfTime;
 
 /// A run of the workload.
 pub struct Run {
@@ -55,6 +67,10 @@ pub struct Run {
     /// The URL that member lists must show for the idle learner.
     learner_url: Option<String>,
     started: Instant,
+    /// The time after which no step begins.
+    limit: Duration,
+    /// The last progress line.
+    activity: String,
     is_stopped: bool,
 }
 
@@ -72,6 +88,8 @@ impl Run {
             cluster,
             learner_url: None,
             started: Instant::now(),
+            limit: Duration::MAX,
+            activity: "the start".into(),
             is_stopped: false,
         }
     }
@@ -84,21 +102,36 @@ impl Run {
             || self.windows.faults().iter().any(|fault| fault.name.starts_with(FAILURE_PREFIX))
     }
 
-    /// Runs the script, and returns what it has left of `time` for the nemeses.
-    pub async fn begin(&mut self, time: Duration) -> anyhow::Result<Duration> {
-        self.supervise(async |run| run.script(time).await).await?;
-        if !self.is_stopped && self.started.elapsed() > time {
-            self.announce(&format!("the script, which always runs in full, needed more than the run's {time:?}"));
+    /// Runs the script, and returns what it has left of `time` for the nemeses. Without
+    /// `overtime`, the script runs in full.
+    pub async fn begin(&mut self, time: Duration, overtime: Option<Duration>) -> anyhow::Result<Duration> {
+        match overtime {
+            Some(overtime) => self.limit = time.saturating_add(overtime),
+            None if time <= SCRIPT_TIME => println!(
+                "  This run can take minutes rather than {time:?}, because its script of changes, restarts and leader \
+                 changes runs in full.\n  --overtime limits the extra time, and the report then names what is missing."
+            ),
+            None => {}
         }
+        self.supervise(async |run| run.script(time).await).await?;
         Ok(time.saturating_sub(self.started.elapsed()).max(time.min(LOAD_TIME_MIN)))
     }
 
     async fn script(&mut self, time: Duration) -> anyhow::Result<()> {
         self.change_and_rebuild().await?;
-        self.announce("alarms, locks, elections and access rules");
-        for scenario in [Scenario::Alarms, Scenario::Contend, Scenario::Access] {
-            self.play(scenario).await?;
+        self.announce("access rules, locks, elections, and combinations of options");
+        // The last scenario leaves auth off.
+        self.check_renewals_around(&[Scenario::Access, Scenario::Contend, Scenario::Rules]).await?;
+        if let Some(cluster) = self.cluster.clone() {
+            if self.nodes >= 3 {
+                self.read_lagging_members(&cluster).await?;
+            }
+            let member = rebuilds::next_replayer(self.nodes);
+            self.restart_between_puts(&cluster, member).await?;
+            self.rebuild_with_garbage(&cluster, member).await?;
         }
+        self.announce("requests under alarms");
+        self.play(Scenario::Alarms).await?;
         let started = Instant::now();
         for phase in 1..=RANDOM_PHASES_MAX {
             self.announce(&format!("random requests, phase {phase} of up to {RANDOM_PHASES_MAX}"));
@@ -117,7 +150,7 @@ impl Run {
             self.announce("random requests under the nemeses");
         }
         while !*stop.borrow() && !stop.is_closed() {
-            if self.is_stopped || self.has_failed() {
+            if self.is_stopped || self.has_failed() || self.check_time().is_err() {
                 self.windows.cancel_overtime();
                 stop.send_replace(true);
                 break;
@@ -168,20 +201,42 @@ impl Run {
         let Err(error) = result else { return Ok(()) };
         if let Some(cluster) = &cluster {
             control::heal(cluster).await?;
+            (0..self.nodes).try_for_each(|member| cluster.signal(member, Signal::CONT).map(drop))?;
         }
-        error.downcast::<Stopped>()?;
+        self.driver.avoided = None;
+        self.driver.probes.clear();
+        let reason = if error.is::<OutOfTime>() {
+            error.to_string()
+        } else {
+            error.downcast::<Stopped>().map(|_| "a step did not complete".to_owned())?
+        };
         self.is_stopped = true;
         self.windows.close_all("the script stopped here");
         if !self.has_failed() {
             // A fault can excuse the step that timed out, but the run has still skipped checks.
-            let window = self.windows.open(format!("{HARNESS}the api workload's script"), &[]);
-            self.windows.close(window, "a step did not complete, so the later ones did not run");
+            let text = format!("{reason}, so the script stopped at \"{}\"", self.activity);
+            self.announce(&text);
+            self.pairs.interruption = Some(text);
             self.driver.set_restricted(false, WAIT_MAX).await;
         }
         Ok(())
     }
 
-    fn announce(&self, activity: &str) {
+    fn check_time(&self) -> Result<(), OutOfTime> {
+        if self.started.elapsed() < self.limit { Ok(()) } else { Err(OutOfTime) }
+    }
+
+    /// Sends root's requests through the current member, each until it is served.
+    async fn write_all(&mut self, requests: impl IntoIterator<Item = Request>) -> anyhow::Result<()> {
+        for request in requests {
+            let write = async |driver: &mut Driver| driver.write(ROOT, &request, WAIT_MAX).await;
+            self.step("a scripted request did not complete", &[], write).await?;
+        }
+        Ok(())
+    }
+
+    fn announce(&mut self, activity: &str) {
+        activity.clone_into(&mut self.activity);
         println!("  {:>3} s: {activity}", self.started.elapsed().as_secs());
         crate::progress::set(format!("api: {activity}"));
     }
@@ -216,6 +271,7 @@ impl Run {
         nodes: &[u32],
         step: impl AsyncFnOnce(&mut Driver) -> Option<T>,
     ) -> anyhow::Result<T> {
+        self.check_time()?;
         let since = self.windows.now();
         let result = step(&mut self.driver).await;
         anyhow::ensure!(!self.has_failed(), Stopped);
@@ -241,7 +297,7 @@ impl Run {
 
 /// Records and prints a server failure that no history shows, and returns [`Stopped`].
 fn fail(windows: &Windows, what: &str, node: u32, text: String) -> anyhow::Error {
-    eprintln!("jepsen: member {node}: {what}: {text}");
+    println!("ANOMALY: member {node}: {what}: {text}");
     windows.broken(what, node, text);
     Stopped.into()
 }

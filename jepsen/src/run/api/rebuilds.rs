@@ -76,6 +76,11 @@ pub fn prepare(cluster: &Cluster) {
     }
 }
 
+/// Returns a member that saves rarely after the rounds.
+pub fn next_replayer(nodes: u32) -> u32 {
+    Roles::new(Round::all().len(), nodes).replayer
+}
+
 fn save_flags(cluster: &Cluster, saves_rarely: bool) -> Vec<&'static str> {
     if saves_rarely && cluster.is_kelson() { RARE_SAVES.to_vec() } else { Vec::new() }
 }
@@ -105,11 +110,9 @@ impl Run {
                 }
             }
             self.driver.probes = round.probes;
-            let confirmed = self.end_batch(batch, None).await?;
+            let kinds: Vec<_> = round.steps.iter().map(|(kind, _)| *kind).collect();
+            self.end_batch(batch, &kinds, None).await?;
             self.driver.probes.clear();
-            for (kind, _) in round.steps.iter().filter(|(kind, _)| !self.pairs.unsupported.contains(*kind)) {
-                self.pairs.confirmed.entry((*kind).to_owned()).or_default().extend(&confirmed);
-            }
         }
         Ok(())
     }
@@ -120,7 +123,7 @@ impl Run {
         self.announce("large state: writing it");
         let batch = self.begin_batch("large state", Roles::new(Round::all().len(), self.nodes), None).await?;
         self.play(Scenario::Grow).await?;
-        self.end_batch(batch, Some(Scenario::Churn)).await?;
+        self.end_batch(batch, &[], Some(Scenario::Churn)).await?;
         self.announce("large state: deleting it");
         self.play(Scenario::Shrink).await?;
         let Some(cluster) = self.cluster.clone() else { return self.verify_all("deleting the large state").await };
@@ -210,14 +213,14 @@ impl Run {
         Ok(Some(Batch { name, roles, index, files, isolation, watch }))
     }
 
-    /// Rebuilds the state in every way, and returns the confirmed ways. `churn` makes garbage for a
-    /// batch that has none.
-    async fn end_batch(&mut self, batch: Option<Batch>, churn: Option<Scenario>) -> anyhow::Result<Vec<Rebuild>> {
+    /// Rebuilds the state in every way, and records the pairs with these kinds of change. `churn`
+    /// makes garbage for a batch that has none.
+    async fn end_batch(&mut self, batch: Option<Batch>, kinds: &[&str], churn: Option<Scenario>) -> anyhow::Result<()> {
         let Some((cluster, mut batch)) = self.cluster.clone().zip(batch) else {
             if let Some(scenario) = churn {
                 self.play(scenario).await?;
             }
-            return self.verify_all("the changes").await.map(|()| Vec::new());
+            return self.verify_all("the changes").await;
         };
         let Roles { donor, replayer, receiver } = batch.roles;
         self.move_to(replayer, Kind::Isolate.name()).await?;
@@ -226,7 +229,6 @@ impl Run {
             // A rebuild would repair a fault of the running member.
             self.verify(replayer, Kind::Isolate.name()).await?;
         }
-        let mut confirmed = Vec::new();
         for rebuild in Rebuild::ALL {
             let member = match (rebuild, receiver) {
                 (Rebuild::Install, None) => continue,
@@ -239,12 +241,12 @@ impl Run {
             }
             let log = LogTail::new(&cluster, member)?;
             let window = match batch.isolation.take() {
-                Some(window) => self.install(&cluster, donor, member).await.map(|()| window)?,
+                Some(window) => self.install(&cluster, donor, member, churn.is_some()).await.map(|()| window)?,
                 None => self.reload(&cluster, member, rebuild).await?,
             };
             let replaced = batch.files.difference(&data_files(&cluster, replayer)?).count();
             let evidence = confirm(rebuild, &log, batch.index, last, replaced)?;
-            let text = evidence.as_deref().unwrap_or("not confirmed");
+            let text = evidence.as_deref().unwrap_or("not confirmed by its log and files");
             let text = format!("{}: {} on member {member} ({text})", batch.name, rebuild.name());
             self.announce(&text);
             self.windows.close(window, text);
@@ -255,13 +257,16 @@ impl Run {
             self.lead(&cluster, member).await?;
             self.verify(member, rebuild.name()).await?;
             self.check_unrepaired(&cluster, member)?;
-            confirmed.extend(evidence.map(|_| rebuild));
+            for kind in kinds.iter().filter(|kind| evidence.is_some() && !self.pairs.unsupported.contains(**kind)) {
+                self.pairs.confirmed.entry((*kind).to_owned()).or_default().insert(rebuild);
+            }
         }
-        Ok(confirmed)
+        Ok(())
     }
 
-    /// Reconnects the receiver once the donor has a snapshot with all changes.
-    async fn install(&mut self, cluster: &Cluster, donor: u32, receiver: u32) -> anyhow::Result<()> {
+    /// Reconnects the receiver once the donor has a snapshot with all changes. With `marks`, the
+    /// entries on both sides of the snapshot's index are puts.
+    async fn install(&mut self, cluster: &Cluster, donor: u32, receiver: u32, marks: bool) -> anyhow::Result<()> {
         // An overloaded host may have caused an election.
         self.lead(cluster, donor).await?;
         if self.is_kelson {
@@ -271,7 +276,11 @@ impl Run {
             // The first snapshot may have begun before the last change.
             for _ in 0..2 {
                 let before = count().await;
-                self.driver.pad_log(1).await;
+                if marks {
+                    self.mark_log(1).await?;
+                } else {
+                    self.driver.pad_log(1).await;
+                }
                 while count().await <= before && started.elapsed() < SNAPSHOT_WAIT_MAX {
                     sleep(PURGE_TIME).await;
                 }
@@ -280,13 +289,15 @@ impl Run {
             self.driver.pad_log(PADDING_ENTRIES).await;
         }
         sleep(PURGE_TIME).await;
+        self.mark_log(usize::from(marks)).await?;
         heal(cluster).await?;
         self.driver.avoided = None;
-        self.move_to(receiver, Kind::Isolate.name()).await
+        self.move_to(receiver, Kind::Isolate.name()).await?;
+        self.mark_log(usize::from(marks)).await
     }
 
     /// Restarts a member in the way that `rebuild` needs. Returns the open window.
-    async fn reload(&mut self, cluster: &Cluster, member: u32, rebuild: Rebuild) -> anyhow::Result<usize> {
+    pub(super) async fn reload(&mut self, cluster: &Cluster, member: u32, rebuild: Rebuild) -> anyhow::Result<usize> {
         let kind = if rebuild == Rebuild::Manifest { Kind::Rolling } else { crash_kind(cluster) };
         // The member must have applied everything before it saves or crashes.
         self.move_to(member, "the changes").await?;
@@ -300,7 +311,7 @@ impl Run {
         Ok(window)
     }
 
-    async fn defragment(&self, cluster: &Cluster, member: u32) -> anyhow::Result<()> {
+    pub(super) async fn defragment(&self, cluster: &Cluster, member: u32) -> anyhow::Result<()> {
         if self.is_kelson {
             return self.admin(cluster, member, "defragmentation", async |client| client.defragment().await).await;
         }

@@ -42,6 +42,7 @@ pub async fn run(fixture: &Fixture, workload: Workload, kinds: &[Kind], options:
         }));
     }
     let load = load::Options {
+        overtime: None,
         kind: workload,
         endpoints: (0..cluster.size()).map(|member| cluster.url(member)).collect(),
         credentials: None,

@@ -277,6 +277,7 @@ async fn attempt(case: &Case, template: Template, seed: u64, dir: &Path) -> anyh
         Shape::Simulation(arguments) => simulation::run(&template.binary, case.target, arguments, seed, dir),
         Shape::Load(shape) => {
             let load = load::Options {
+                overtime: None,
                 kind: shape.workload,
                 endpoints: Vec::new(),
                 credentials: None,
