@@ -85,6 +85,8 @@ pub struct Driver {
     pub checker: Checker,
     /// Makes the first session find out what the server lacks. The checker must be tolerant.
     pub needs_survey: bool,
+    /// The invalid writes that wait for the end of the run. `None` once they have been sent.
+    postponed: Option<Vec<Request>>,
 }
 
 impl Driver {
@@ -109,6 +111,7 @@ impl Driver {
             history: Vec::new(),
             checker,
             needs_survey: false,
+            postponed: Some(Vec::new()),
         }
     }
 
@@ -305,9 +308,8 @@ impl Driver {
         self.commit(step)
     }
 
-    async fn call_concurrently(&self, user: &str, requests: &[Request]) -> Vec<Record> {
-        let requests =
-            &Vec::from_iter(requests.iter().filter_map(|request| self.checker.support.adapt(request.clone())));
+    async fn call_concurrently(&mut self, user: &str, requests: &[Request]) -> Vec<Record> {
+        let requests = &Vec::from_iter(requests.iter().filter_map(|request| self.adapt(request.clone())));
         let start = self.now();
         let deadline = Instant::now() + self.timeout();
         let mut step = Vec::new();
@@ -329,7 +331,7 @@ impl Driver {
     }
 
     async fn send(&mut self, user: &str, request: Request) -> Option<()> {
-        let Some(request) = self.checker.support.adapt(request) else { return Some(()) };
+        let Some(request) = self.adapt(request) else { return Some(()) };
         let user = self.log_in(user).await?;
         let (mut record, _) = self.call(user, request.clone(), self.timeout()).await;
         for _ in 0..LEASE_RETRIES {

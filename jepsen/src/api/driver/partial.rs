@@ -1,11 +1,41 @@
 //! Keeps the driver going on a server that lacks parts of etcd's API.
 
+use std::time::Duration;
+
 use super::{Driver, Outcome, ROOT, Request, SETUP_REQUESTS_MAX, Scenario, pb};
 use crate::api::support::NO_IDS;
 use crate::api::transport::supply_ids;
 use crate::proto::{v3electionpb, v3lockpb};
 
+/// Maximum number of postponed writes. Further ones are not sent.
+const POSTPONED_MAX: usize = 64;
+
 impl Driver {
+    /// Returns the form in which a request is sent now, if any.
+    ///
+    /// A server that lacks part of the KV service often lacks validation too, and the model cannot
+    /// follow a write that it rejects. Such writes come last, so that the rest is checked first.
+    pub(super) fn adapt(&mut self, request: Request) -> Option<Request> {
+        let request = self.checker.support.adapt(request)?;
+        let may_diverge = self.checker.lacks("KV/")
+            && request.method().starts_with("KV/")
+            && request.may_write()
+            && self.checker.model().clone().apply(ROOT, &request, None).is_err();
+        let Some(postponed) = self.postponed.as_mut().filter(|_| may_diverge) else { return Some(request) };
+        if postponed.len() < POSTPONED_MAX && !postponed.contains(&request) {
+            postponed.push(request);
+        }
+        None
+    }
+
+    /// Sends the invalid writes that were postponed.
+    pub async fn send_postponed(&mut self, limit: Duration) -> Option<()> {
+        for request in self.postponed.take().unwrap_or_default() {
+            self.write(ROOT, &request, limit).await?;
+        }
+        Some(())
+    }
+
     /// Reads the new store and tries each service, with requests that change nothing.
     pub(super) async fn survey(&mut self) -> Option<()> {
         let all = Request::Range(pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() });
@@ -65,5 +95,26 @@ impl Driver {
             && ["Lock/", "Election/", "Lease/LeaseGrant", "Lease/LeaseRevoke"]
                 .iter()
                 .any(|part| self.checker.lacks(part))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::checker::{Checker, HORIZON};
+
+    #[test]
+    fn invalid_writes_wait_only_if_the_kv_service_is_partial() {
+        let put = |key: &'static str| Request::Put(pb::PutRequest { key: key.into(), ..Default::default() });
+        let mut driver = Driver::new(Box::new(|_, _| ()), 1, 1, Checker::new(HORIZON).tolerant());
+        assert_eq!(driver.adapt(put("")), Some(put("")));
+
+        let lack = Outcome::Rejected("Unimplemented: txn".into());
+        let record = driver.record("", Request::Txn(Default::default()), lack);
+        driver.checker.support.learn(&record);
+        assert_eq!(driver.adapt(put("a")), Some(put("a")));
+        assert_eq!(driver.adapt(put("")), None);
+        assert_eq!(driver.postponed.take(), Some(vec![put("")]));
+        assert_eq!(driver.adapt(put("")), Some(put("")));
     }
 }

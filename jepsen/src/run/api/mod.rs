@@ -182,6 +182,8 @@ impl Run {
         }
         let lift = async |driver: &mut Driver| driver.set_restricted(false, WAIT_MAX).await.then_some(());
         self.step("no writes after healing", &[], lift).await?;
+        let send = async |driver: &mut Driver| driver.send_postponed(WAIT_MAX).await;
+        self.step("no writes after healing", &[], send).await?;
         match self.cluster.clone().filter(|_| self.nodes >= 3) {
             Some(cluster) => self.hand_over(&cluster).await,
             None => Ok(()),
