@@ -26,6 +26,8 @@ const PUT_INTERVAL: Duration = Duration::from_millis(5);
 const TIMEOUT: Duration = Duration::from_secs(6);
 /// Time limit for a partition to cause an election, and for the puts to complete after healing.
 const SETTLE_MAX: Duration = Duration::from_secs(3);
+/// The member that saves rarely during the leader changes, so that a crash makes it replay them.
+pub(super) const REPLAYER: u32 = 0;
 
 /// The circumstances of a leader change.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -119,6 +121,13 @@ impl Run {
             writers.settle(SETTLE_MAX).await?;
             // A later snapshot install could repair a member.
             self.list_puts(&writers).await?;
+            if matches!(handover, Handover::DeafFollower | Handover::DeafLeader) {
+                // The log now has two copies of some proposals, and a replay must skip the second too.
+                let window = self.restart(cluster, &[REPLAYER], Kind::Kill).await?;
+                self.admin(cluster, REPLAYER, "response", async |client| client.head().await).await?;
+                self.windows.close(window, "killed after a leader change");
+                self.list_puts(&writers).await?;
+            }
             if let Some(anomaly) = once::check(&self.windows.requests()).anomalies.first() {
                 println!("ANOMALY: {}: {}", anomaly.name, anomaly.text);
                 break;

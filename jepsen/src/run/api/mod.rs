@@ -177,6 +177,7 @@ impl Run {
         self.verify_all("healing").await?;
         self.play(Scenario::Retry).await?;
         if let Some(cluster) = self.cluster.clone() {
+            cluster.set_flags(handovers::REPLAYER, rebuilds::save_flags(&cluster, true));
             // This covers the changes of the nemeses, such as a promotion.
             self.restart_all(&cluster, Kind::Rolling).await?;
         }

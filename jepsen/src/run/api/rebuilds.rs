@@ -81,7 +81,7 @@ pub fn next_replayer(nodes: u32) -> u32 {
     Roles::new(Round::all().len(), nodes).replayer
 }
 
-fn save_flags(cluster: &Cluster, saves_rarely: bool) -> Vec<&'static str> {
+pub(super) fn save_flags(cluster: &Cluster, saves_rarely: bool) -> Vec<&'static str> {
     if saves_rarely && cluster.is_kelson() { RARE_SAVES.to_vec() } else { Vec::new() }
 }
 
