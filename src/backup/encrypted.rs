@@ -86,7 +86,7 @@ impl BackupStore for EncryptedStore {
         self.inner.list()
     }
 
-    fn unreadable_groups(&self) -> io::Result<Vec<(String, io::Error)>> {
+    fn unreadable_groups(&self) -> Vec<(String, io::Error)> {
         self.inner.unreadable_groups()
     }
 

@@ -33,6 +33,7 @@ pub mod verify;
 mod volume;
 
 use std::fmt;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -116,21 +117,29 @@ pub fn open_with(
     };
     let cipher = Cipher::for_files(encryption).map_err(|error| error.to_string())?;
     let store = Arc::new(RetryingStore::new(store, RETRY_TIMEOUT, on_retry));
-    let store = Arc::new(EncryptedStore::new(store, cipher));
-    let catalog = Catalog::read(&*store).map_err(|error| error.to_string())?;
+    let catalog = store.retry(|| read_catalog(&*store, timeline)).map_err(|error| error.to_string())?;
+    let store: Arc<dyn BackupStore> = Arc::new(EncryptedStore::new(store, cipher));
+    Ok((store, catalog))
+}
+
+/// Reads the catalog of all timelines or of `timeline`. Fails if the listing has skipped a directory
+/// that a restore may need.
+fn read_catalog(store: &dyn BackupStore, timeline: Option<&str>) -> io::Result<Catalog> {
+    let catalog = Catalog::read(store)?;
     let catalog = match timeline {
         Some(name) => catalog.restrict_to(name),
         None => catalog,
     };
-    for (name, error) in store.unreadable_groups().map_err(|error| error.to_string())? {
+    for (name, error) in store.unreadable_groups() {
         if timeline.map_or_else(|| may_supersede(&name, &catalog), |chosen| chosen == name) {
-            return Err(format!(
+            let reason = format!(
                 "{error}; this timeline may hold newer backups: fix its permissions, or add the name of another \
                  timeline to --from"
-            ));
+            );
+            return Err(io::Error::new(error.kind(), reason));
         }
     }
-    Ok((store, catalog))
+    Ok(catalog)
 }
 
 /// True if skipping the unreadable directory `name` could make a restore return an outdated state.
@@ -250,6 +259,23 @@ mod tests {
             }
         };
         std::thread::spawn(test).join().unwrap();
+    }
+
+    #[test]
+    fn listing_is_repeated_until_the_newest_timeline_is_readable() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = DirectoryStore::new(dir.path(), DiskReserve::Off);
+        let [older, newer] = [19, 20].map(|day| format!("0000000000000007-202612{day}T010733.123Z"));
+        store.put(&catalog::BaseBackup::name(&older, 1000, 1, 1), b"").unwrap();
+        // A link to itself fails with an error that counts as transient, like `ESTALE`.
+        let link = dir.path().join(&newer);
+        std::os::unix::fs::symlink(&link, &link).unwrap();
+        let end_outage = move |_: &str| {
+            std::fs::remove_file(&link).unwrap();
+            store.put(&catalog::BaseBackup::name(&newer, 2000, 2, 2), b"").unwrap();
+        };
+        let opened = open_with(dir.path().to_str().unwrap(), &Encryption::default(), Box::new(end_outage));
+        assert_eq!(opened.map(|(_, catalog)| catalog.timelines.len()), Ok(2));
     }
 
     #[test]

@@ -6,6 +6,8 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use parking_lot::Mutex;
+
 use super::checksum::Checksum;
 use crate::base::chunk_reader::read_chunk;
 use crate::config::DiskReserve;
@@ -61,13 +63,10 @@ pub trait BackupStore: Send + Sync {
     /// Fails if the store is unreachable or unreadable.
     fn list(&self) -> io::Result<Vec<ObjectInfo>>;
 
-    /// Returns the groups that [`BackupStore::list`] skips because they cannot be read, each with
-    /// its error.
-    ///
-    /// # Errors
-    /// Fails if the store itself cannot be read.
-    fn unreadable_groups(&self) -> io::Result<Vec<(String, io::Error)>> {
-        Ok(Vec::new())
+    /// Returns the groups that the last [`BackupStore::list`] skipped because they could not be read,
+    /// each with its error.
+    fn unreadable_groups(&self) -> Vec<(String, io::Error)> {
+        Vec::new()
     }
 
     /// Returns true if the object exists.
@@ -158,13 +157,15 @@ pub(super) fn skip<R: Read>(mut reader: R, bytes: u64) -> io::Result<R> {
 pub struct DirectoryStore {
     path: PathBuf,
     reserve: DiskReserve,
+    /// The groups that the last listing skipped. A second look could miss an error that has passed.
+    skipped_groups: Mutex<Vec<(String, io::Error)>>,
 }
 
 impl DirectoryStore {
     /// Creates a store that leaves `reserve` free on its file system, which the member's data
     /// directory may share.
     pub fn new(path: &Path, reserve: DiskReserve) -> Self {
-        Self { path: path.to_owned(), reserve }
+        Self { path: path.to_owned(), reserve, skipped_groups: Mutex::default() }
     }
 
     fn object_path(&self, name: &str) -> PathBuf {
@@ -244,18 +245,24 @@ fn read_group(path: &Path, group: &str) -> io::Result<Vec<ObjectInfo>> {
 impl BackupStore for DirectoryStore {
     fn list(&self) -> io::Result<Vec<ObjectInfo>> {
         let mut items = Vec::new();
-        for (_, group) in self.groups()? {
+        let mut skipped_groups = Vec::new();
+        for (name, group) in self.groups()? {
             match group {
                 Ok(group) => items.extend(group),
-                Err(error) => tracing::info!(%error, "backup: skipping an unreadable directory"),
+                Err(error) => {
+                    tracing::info!(%error, "backup: skipping an unreadable directory");
+                    skipped_groups.push((name, error));
+                }
             }
         }
+        *self.skipped_groups.lock() = skipped_groups;
         items.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(items)
     }
 
-    fn unreadable_groups(&self) -> io::Result<Vec<(String, io::Error)>> {
-        Ok(self.groups()?.into_iter().filter_map(|(name, group)| Some((name, group.err()?))).collect())
+    fn unreadable_groups(&self) -> Vec<(String, io::Error)> {
+        let groups = self.skipped_groups.lock();
+        groups.iter().map(|(name, error)| (name.clone(), io::Error::new(error.kind(), error.to_string()))).collect()
     }
 
     fn exists(&self, name: &str) -> io::Result<bool> {
@@ -354,6 +361,20 @@ mod tests {
         let mut content = io::repeat(1).take(WRITE_BYTES as u64).chain(failure);
         assert_eq!(store.put_stream("group/object", 0, &mut content).unwrap_err().kind(), io::ErrorKind::TimedOut);
         assert_eq!(store.list().unwrap(), []);
+    }
+
+    #[test]
+    fn skipped_group_is_reported_after_it_has_become_readable() {
+        let disk = tempfile::tempdir().unwrap();
+        let store = DirectoryStore::new(disk.path(), DiskReserve::Off);
+        // Not even root can read a link to itself.
+        std::os::unix::fs::symlink("group", disk.path().join("group")).unwrap();
+        assert_eq!(store.list().unwrap(), []);
+        fs::remove_file(disk.path().join("group")).unwrap();
+        store.put("group/object", b"bytes").unwrap();
+        assert_eq!(store.unreadable_groups().len(), 1);
+        assert_eq!(store.list().unwrap().len(), 1);
+        assert!(store.unreadable_groups().is_empty());
     }
 
     #[test]

@@ -70,12 +70,8 @@ pub fn verify(store: &dyn BackupStore, catalog: &Catalog) -> Report {
         report.findings.push("no backup found".to_owned());
     }
     let is_own = |name: &str| parse_timeline(name).is_some_and(|(cluster, _)| catalog.newest(cluster).is_some());
-    match store.unreadable_groups() {
-        Ok(groups) => {
-            report.findings.extend(groups.iter().filter(|(name, _)| is_own(name)).map(|(_, error)| error.to_string()))
-        }
-        Err(error) => report.findings.push(error.to_string()),
-    }
+    let groups = store.unreadable_groups();
+    report.findings.extend(groups.iter().filter(|(name, _)| is_own(name)).map(|(_, error)| error.to_string()));
     report
 }
 

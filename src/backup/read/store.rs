@@ -36,6 +36,11 @@ impl RetryingStore {
         let shared = Shared { inner, retry: Retry::new(timeout, on_retry), sizes: Mutex::default() };
         Self { shared: Arc::new(shared), prefetcher: Mutex::default(), streamed_bytes: AtomicU64::new(0) }
     }
+
+    /// Repeats `request` while it fails with a transient error, like a request of this store.
+    pub(in crate::backup) fn retry<T>(&self, request: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+        self.shared.retry.run(request)
+    }
 }
 
 impl Shared {
@@ -123,8 +128,8 @@ impl BackupStore for RetryingStore {
         self.shared.retry.run(|| self.shared.list(&mut self.shared.sizes.lock()))
     }
 
-    fn unreadable_groups(&self) -> io::Result<Vec<(String, io::Error)>> {
-        self.shared.retry.run(|| self.shared.inner.unreadable_groups())
+    fn unreadable_groups(&self) -> Vec<(String, io::Error)> {
+        self.shared.inner.unreadable_groups()
     }
 
     fn exists(&self, name: &str) -> io::Result<bool> {
