@@ -259,6 +259,12 @@ impl Entry<'_> {
         let Self { flag, path, node } = self;
         let value = yaml::quote(if is_secret(flag.name) { "***" } else { node.source });
         let invalid = |error| format!("line {}: invalid value {value} for {path}: {error}", node.line);
+        // Releases ignored a list or a block here, and started.
+        if flag.is_duration() && flag.is_extension && !matches!(node.value, Value::Scalar(..)) {
+            let mistake = invalid("expected one duration, such as 10m or 7d".to_owned());
+            values::take_safe_value(builder, flag.name, &mistake);
+            return Ok(());
+        }
         let text = flag_text(flag, &node.value).map_err(invalid)?;
         // An empty string selects the default, except for the token, which is hashed into IDs.
         if text.is_empty() && flag.name != "initial-cluster-token" {

@@ -61,6 +61,16 @@ fn retention_without_a_unit_or_of_zero_keeps_all_backups() {
 }
 
 #[test]
+fn duration_given_as_a_list_or_a_block_fails_the_check() {
+    for value in ["{days: 30}", "[30d]", "\n  days: 30"] {
+        let config = from_file(&format!("backup-retention: {value}\nbackup-interval: {value}"));
+        assert!(config.backup.retention >= Duration::from_hours(30 * 24), "{value}");
+        assert_eq!(config.backup.interval, Config::default().backup.interval);
+        assert_eq!(config.unsafe_settings().len(), 2, "{value}");
+    }
+}
+
+#[test]
 fn other_implausible_values_take_the_default() {
     let default = Config::default();
     let config = from_file("backup-interval: 3600\nbackup-log-interval: 5\nreplace-dead-after: 300");
