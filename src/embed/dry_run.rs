@@ -1,6 +1,7 @@
 //! A start without its effects, for `kelson check-config`. It runs `preflight` and the read-only phase
 //! of recovery, and asks the file system whether each file and socket could be created.
 
+use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::FileTypeExt;
@@ -12,11 +13,12 @@ use super::{Error, Server, listeners, preflight};
 use crate::base::clock::Clock;
 use crate::base::os;
 use crate::bootstrap::{self, etcd_import, identity, recover};
+use crate::config::tls::Side;
 use crate::config::{Address, Config, LogOutput};
 use crate::logging;
 use crate::storage::data_dir;
 use crate::storage::fs::{RealDisk, parent_of};
-use crate::tls::Transports;
+use crate::tls::{Transports, self_signed_directory};
 
 const NOT_A_FILE: &str = "expected a file, not a directory";
 const NOT_A_SOCKET: &str = "the file exists and is not a socket";
@@ -44,6 +46,7 @@ impl Server {
         }
         check_kms_socket(&config)?;
         check_listeners(&config)?;
+        check_auto_tls(&config)?;
         // Without a data directory, generated certificates stay in memory.
         Transports::open(&Config { data_dir: None, ..config }, &clock)?;
         Ok(())
@@ -69,6 +72,18 @@ fn check_kms_socket(config: &Config) -> io::Result<()> {
     // An abstract socket has no file.
     let socket = config.encryption.kms.strip_prefix("unix://").filter(|path| !path.starts_with("/@"));
     socket.map_or(Ok(()), |path| check_path("--encryption-kms", Path::new(path), can_connect))
+}
+
+/// A start writes a self-signed certificate and its key unless it can read both.
+fn check_auto_tls(config: &Config) -> io::Result<()> {
+    let Some(data_dir) = &config.data_dir else { return Ok(()) };
+    for (side, tls) in [(Side::Client, &config.client_tls), (Side::Peer, &config.peer_tls)] {
+        let dir = self_signed_directory(data_dir, side);
+        if tls.makes_certificate() && ["cert.pem", "key.pem"].iter().any(|name| File::open(dir.join(name)).is_err()) {
+            check_path(&side.flag("auto-tls"), &dir, can_create_directory)?;
+        }
+    }
+    Ok(())
 }
 
 fn check_directories(config: &Config) -> io::Result<()> {

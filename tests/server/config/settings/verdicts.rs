@@ -30,7 +30,10 @@ async fn check_config_fails_where_a_start_does() {
         }
     }
     std::os::unix::fs::symlink("missing/file", root.join("dangling")).unwrap();
+    fs::create_dir(root.join("blocked")).unwrap();
+    shell.write("blocked/fixtures", "");
     let cases = [
+        ("--data-dir=blocked --peer-auto-tls", "blocked/fixtures/peer"),
         ("--data-dir=bad-wal", "bad-wal/member/log"),
         ("--data-dir=bad-wal --resync-from-peers", "bad-wal/member/log"),
         ("--data-dir=bad-state", "no intact state"),
