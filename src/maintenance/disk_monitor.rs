@@ -16,7 +16,7 @@ use crate::raft::Node;
 use crate::state::Eviction;
 use crate::storage::ballast;
 use crate::storage::disk_space::{
-    COPIES_PER_WRITE, POLL_INTERVAL, Reclaimable, delete_reserve_bytes, reserve_size_bytes,
+    POLL_INTERVAL, Reclaimable, WAL_COPIES_PER_WRITE, delete_reserve_bytes, reserve_size_bytes,
 };
 use crate::storage::fs::Space;
 
@@ -80,8 +80,7 @@ impl DiskMonitor {
         }
     }
 
-    /// Measures the free space and refills the write budget. Every voter admits writes that all of them
-    /// store, so each takes an equal share.
+    /// Measures the free space and refills the write budget.
     fn measure(&self) -> Reclaimable {
         let space = &self.storage.disk_space;
         let ballast_bytes = ballast::allocated_bytes(self.storage.snapshots.dir());
@@ -93,18 +92,18 @@ impl DiskMonitor {
             reserve_bytes_min: self.wanted_ballast_bytes(ballast_bytes > 0),
             unflushed_bytes: self.node.store().unflushed_bytes() as u64,
         };
-        space.write_budget.refill(|| {
-            space.set_flush_bytes(self.unapplied_bytes() + self.node.store().flush_bytes_max() + self.delete_bytes());
-            space.poll_with(reclaimable);
-            self.storage.snapshots.dir().transfer_pace().poll(space.writable_bytes());
-            space.writable_bytes().div_ceil(COPIES_PER_WRITE * self.node.voters().len().max(1) as u64)
-        });
+        let flush_bytes = || self.pending_bytes() + self.delete_bytes();
+        space.poll_and_refill(reclaimable, self.node.voters().len(), flush_bytes);
+        self.storage.snapshots.dir().transfer_pace().poll(space.writable_bytes());
         reclaimable
     }
 
-    /// Returns the size of the WAL entries that have yet to become unflushed history.
-    fn unapplied_bytes(&self) -> u64 {
-        self.storage.wal.bytes_after(self.storage.state.applied_index())
+    /// Returns the most space that the entries in Raft's log may still take. An entry can be applied and
+    /// acknowledged before this member's WAL has written it, because a quorum need not include it.
+    fn pending_bytes(&self) -> u64 {
+        let Storage { wal, state, .. } = &*self.storage;
+        let unapplied_bytes = wal.bytes_after(state.applied_index());
+        WAL_COPIES_PER_WRITE * wal.unwritten_bytes() + unapplied_bytes + self.node.store().flush_bytes_max()
     }
 
     /// Returns the space that is set aside for the tombstones of future deletes.
@@ -121,8 +120,8 @@ impl DiskMonitor {
         let is_compacting = flusher.compacted_revision() < store.compact_revision();
         let history_bytes = if is_compacting { store.sizes().history_bytes } else { 0 };
         // The space that is set aside for the next flush may be far more than it needs.
-        let unflushed_bytes = self.unapplied_bytes() + store.flush_bytes_max();
-        wal.closed_segment_bytes() + garbage_bytes + history_bytes + unflushed_bytes + snapshots.spill_files().bytes()
+        let pending_bytes = self.pending_bytes();
+        wal.closed_segment_bytes() + garbage_bytes + history_bytes + pending_bytes + snapshots.spill_files().bytes()
     }
 
     fn reclaim(&mut self) {

@@ -6,7 +6,8 @@
 //!
 //! 1. Optional WAL, garbage and caches are limited to shares of the headroom, and shrink with it.
 //! 2. *Low:* there is no headroom, so all of them go.
-//! 3. *Stalled:* a quarter of the reserve is used, and writes wait for the space being reclaimed.
+//! 3. *Stalled:* a quarter of the reserve is used, or a write is too large for the rest of that
+//!    quarter. Writes wait for the space being reclaimed.
 //! 4. *Full:* too little can be reclaimed, or the stall has lasted too long. Client writes are
 //!    rejected, and `maintenance::space_alarm` raises NOSPACE.
 //!
@@ -34,9 +35,13 @@ const DELETE_RESERVE_DIVISOR: u64 = 16;
 /// Writes between two polls may use 1/N of the reserve, so that they rarely wait. The rest holds a
 /// WAL segment and the two data files of a garbage collection.
 const WRITABLE_RESERVE_DIVISOR: u64 = 4;
-/// A write takes space in a data file and in the WAL, where a large entry can leave as much of its
-/// segment unused.
-pub const COPIES_PER_WRITE: u64 = 3;
+/// A large WAL entry can leave as much of its segment unused as it takes.
+pub const WAL_COPIES_PER_WRITE: u64 = 2;
+/// A write takes space in the WAL and in a data file.
+const COPIES_PER_WRITE: u64 = WAL_COPIES_PER_WRITE + 1;
+/// The writes from peers may take 1/N of the writable space between two polls. The rest is for a
+/// leader's own clients, and for admitted entries that had not reached the WAL at the poll.
+const PEER_DIVISOR: u64 = 2;
 /// The interval between polls. Times are counted in polls, so that a suspended process does not
 /// exceed them.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -233,7 +238,8 @@ impl DiskSpace {
             reading.shortage = None;
             writable_bytes = writable_bytes.max(1);
         }
-        if writable_bytes == 0 {
+        let has_oversized_write = self.write_budget.take_oversized();
+        if writable_bytes == 0 || has_oversized_write && reading.is_low {
             reading.stalled_for = previous.stalled_for + POLL_INTERVAL;
         }
         self.request.lock().take_if(|request| {
@@ -244,6 +250,21 @@ impl DiskSpace {
         self.writable_bytes.store(writable_bytes, Ordering::Relaxed);
         *self.reading.lock() = reading;
         self.shortage()
+    }
+
+    /// Polls, and refills the write budget. Each of the `voters` admits writes that all of them store,
+    /// so each takes an equal share. `flush_bytes` measures the argument of [`DiskSpace::set_flush_bytes`].
+    pub fn poll_and_refill(&self, reclaimable: Reclaimable, voters: usize, flush_bytes: impl FnOnce() -> u64) {
+        self.write_budget.refill(|| {
+            self.set_flush_bytes(flush_bytes());
+            self.poll_with(reclaimable);
+            let share_bytes = self.writable_bytes().div_ceil(COPIES_PER_WRITE * voters.max(1) as u64);
+            // Every voter may exceed its share by one write. The whole reserve has space for that, but a
+            // part may not, because the ballast holds up to half of it.
+            let is_strict = self.reading.lock().is_low && !reclaimable.needs_write;
+            self.write_budget.set_write_bytes_max(if is_strict { share_bytes } else { u64::MAX });
+            share_bytes
+        });
     }
 
     fn is_on_state_disk(&self, dir: &Path) -> bool {
@@ -306,7 +327,8 @@ impl DiskSpace {
     /// Takes the space for `bytes` of writes that other members have admitted, because those members
     /// see only their own disks. Waits while the space of the last poll is used up.
     pub async fn admit_from_peer(&self, bytes: u64) {
-        let take = |writable: u64| (writable > 0).then(|| writable.saturating_sub(bytes * COPIES_PER_WRITE));
+        let cost = bytes * COPIES_PER_WRITE * PEER_DIVISOR;
+        let take = |writable: u64| (writable > 0).then(|| writable.saturating_sub(cost));
         for _ in 0..STALL_MAX.as_millis() / POLL_INTERVAL.as_millis() {
             if bytes == 0
                 || self.is_full()
@@ -430,15 +452,36 @@ mod tests {
         assert_eq!(POLL_INTERVAL * polls, STALL_MAX);
     }
 
+    #[test]
+    fn large_write_stays_out_of_the_reserve_until_space_returns_or_the_disk_is_full() {
+        let disk = SimDisk::new();
+        let space = DiskSpace::new(Arc::new(disk.clone()), vec!["/".into()], DiskReserve::Bytes(1600));
+        let reclaimable = Reclaimable { bytes: 1000, ..Reclaimable::default() };
+        let is_admitted = |free_bytes, reclaimable, write_bytes| {
+            disk.set_faults(Faults { capacity_bytes: Some(free_bytes), ..Faults::default() });
+            space.poll_and_refill(reclaimable, 3, || 0);
+            space.write_budget.try_acquire(write_bytes).is_some()
+        };
+        // A share of the 360 writable bytes is 40.
+        assert!(is_admitted(1560, reclaimable, 40));
+        assert!(!is_admitted(1560, reclaimable, 100));
+        assert!(is_admitted(1560, Reclaimable { needs_write: true, ..reclaimable }, 100));
+        assert!(is_admitted(1600, reclaimable, 100));
+
+        let polls = (0..100).find(|_| is_admitted(1560, reclaimable, 100) || space.is_full()).unwrap();
+        assert!(space.is_full());
+        assert_eq!(POLL_INTERVAL * polls, STALL_MAX + POLL_INTERVAL);
+    }
+
     #[tokio::test]
-    async fn writes_from_peers_wait_once_they_have_used_the_space_of_a_poll() {
+    async fn writes_from_peers_wait_once_they_have_used_half_the_space_of_a_poll() {
         let disk = SimDisk::new();
         disk.set_faults(Faults { capacity_bytes: Some(1000), ..Faults::default() });
         let space = DiskSpace::new(Arc::new(disk), vec!["/".into()], DiskReserve::Bytes(100));
         let is_admitted = |bytes| futures_util::FutureExt::now_or_never(space.admit_from_peer(bytes)).is_some();
         for _ in 0..2 {
             space.poll();
-            assert_eq!([200, 200, 200, 0].map(is_admitted), [true, true, false, true]);
+            assert_eq!([100, 100, 100, 0].map(is_admitted), [true, true, false, true]);
         }
     }
 

@@ -3,7 +3,7 @@
 //! A burst can write more than the disk reserve before the next poll sees it. The flush that frees
 //! space would then never fit. Each poll therefore refills a budget, and a write waits for it.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use tokio::sync::Notify;
 
@@ -16,6 +16,10 @@ pub struct WriteBudget {
     limit_bytes: AtomicU64,
     /// The most that a refill grants.
     cap_bytes: AtomicU64,
+    /// A larger write waits, however much of the budget is left.
+    write_bytes_max: AtomicU64,
+    /// True if a write has exceeded `write_bytes_max` since [`WriteBudget::take_oversized`].
+    has_oversized: AtomicBool,
     refilled: Notify,
 }
 
@@ -33,6 +37,8 @@ impl Default for WriteBudget {
             ended_bytes: 0.into(),
             limit_bytes: u64::MAX.into(),
             cap_bytes: u64::MAX.into(),
+            write_bytes_max: u64::MAX.into(),
+            has_oversized: false.into(),
             refilled: Notify::new(),
         }
     }
@@ -40,9 +46,13 @@ impl Default for WriteBudget {
 
 impl WriteBudget {
     /// Admits a write of `bytes` unless the budget is used up. The last write may exceed the budget,
-    /// so that none is too large for it.
+    /// so that only [`WriteBudget::set_write_bytes_max`] makes one too large.
     pub fn try_acquire(&self, bytes: u64) -> Option<WritePermit<'_>> {
         let limit = self.limit_bytes.load(Ordering::Acquire);
+        if bytes > self.write_bytes_max.load(Ordering::Relaxed) {
+            self.has_oversized.store(true, Ordering::Relaxed);
+            return None;
+        }
         let admit = |admitted: u64| (admitted < limit).then_some(admitted + bytes);
         self.admitted_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, admit).ok()?;
         Some(WritePermit { budget: self, bytes })
@@ -68,6 +78,17 @@ impl WriteBudget {
         self.limit_bytes.fetch_min(self.ended_bytes.load(Ordering::Acquire).saturating_add(bytes), Ordering::Release);
     }
 
+    /// Makes each write above `bytes` wait. Call it before or during the refill that it applies to.
+    pub fn set_write_bytes_max(&self, bytes: u64) {
+        self.write_bytes_max.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns true if a write has been too large since the last call. A waiting write tries again
+    /// after each refill.
+    pub fn take_oversized(&self) -> bool {
+        self.has_oversized.swap(false, Ordering::Relaxed)
+    }
+
     /// Sets the budget to the bytes that `measure` returns, less the writes that had not ended
     /// before the measurement.
     pub fn refill(&self, measure: impl FnOnce() -> u64) {
@@ -87,7 +108,6 @@ impl Drop for WritePermit<'_> {
 #[cfg(test)]
 mod tests {
     use std::pin::pin;
-    use std::sync::atomic::AtomicBool;
     use std::task::{Context, Poll, Waker};
 
     use super::*;

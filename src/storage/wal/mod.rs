@@ -363,6 +363,8 @@ struct Shared {
 struct State {
     queue: Vec<QueuedRequest>,
     queued_bytes: usize,
+    /// The size of the requests that the writer has taken from the queue and not finished.
+    batch_bytes: usize,
     closing: bool,
     /// If true, a full disk fails the WAL instead of blocking the writer.
     fail_on_full_disk: bool,
@@ -451,6 +453,7 @@ impl Wal {
             state: Mutex::new(State {
                 queue: Vec::new(),
                 queued_bytes: 0,
+                batch_bytes: 0,
                 closing: false,
                 fail_on_full_disk: false,
                 failed: None,
@@ -700,6 +703,12 @@ impl Wal {
     /// Returns the total payload size of the entries after `index`.
     pub fn bytes_after(&self, index: u64) -> u64 {
         self.0.shared.state.lock().index.bytes_after(index)
+    }
+
+    /// Returns the size of the appended records for which the writer may still allocate disk space.
+    pub fn unwritten_bytes(&self) -> u64 {
+        let state = self.0.shared.state.lock();
+        (state.queued_bytes + state.batch_bytes) as u64
     }
 
     /// Returns the lowest index that has at most `bytes` of payload after it.

@@ -196,9 +196,9 @@ impl Writer {
     /// Takes the next piece of work, or returns a future that waits for some.
     fn poll_work(&mut self, is_idle: bool) -> ControlFlow<Work, impl Future<Output = bool> + Send> {
         let mut state = self.shared.state.lock();
+        state.batch_bytes = std::mem::take(&mut state.queued_bytes);
         let work = if !state.queue.is_empty() {
             std::mem::swap(&mut state.queue, &mut self.batch);
-            state.queued_bytes = 0;
             self.shared.queue_not_full.notify_all();
             Work::Requests
         } else if state.closing {

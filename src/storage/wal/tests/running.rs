@@ -37,6 +37,29 @@ fn entries_votes_and_hints_survive_a_clean_close() {
 }
 
 #[test]
+fn entries_count_as_unwritten_until_their_batch_ends() {
+    let (wal, _) = open(&new_disk());
+    let (entered, has_entered) = sync_channel(1);
+    let (release, is_released) = sync_channel(1);
+    let hold_writer = move |result: io::Result<()>| {
+        entered.send(result).unwrap();
+        is_released.recv().unwrap()
+    };
+    wal.append(vec![entry(0, 1, 1000)], Box::new(hold_writer));
+    has_entered.recv().unwrap().unwrap();
+    wal.append(vec![entry(1, 1, 2000)], Box::new(drop));
+    let unwritten_bytes = wal.unwritten_bytes();
+    release.send(()).unwrap();
+    assert!((3000..4000).contains(&unwritten_bytes), "{unwritten_bytes}");
+
+    // The first vote may share a batch with the second entry.
+    for _ in 0..2 {
+        wait(|done| wal.save_vote("vote".into(), done)).unwrap();
+    }
+    assert_eq!(wal.unwritten_bytes(), 0);
+}
+
+#[test]
 fn writes_fall_back_to_buffered_io() {
     let disk = new_disk();
     disk.set_faults(Faults { fail_direct_writes: true, ..Faults::default() });
