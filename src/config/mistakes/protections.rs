@@ -49,6 +49,9 @@ const SWITCH_WORDS: &str = "addr address bucket dest destination dir directory e
                             folder from gcs ing location log logging member mode name node on output path peers plugin \
                             s s3 socket storage store target to uri url";
 
+/// A name that ends in one of [`SWITCH_WORDS`], but only tunes kube-apiserver's audit log.
+const AUDIT_LOG_MODE: &str = "auditlogmode";
+
 /// A name may differ from a switch by one edit for this many letters.
 const LETTERS_PER_TYPO: usize = 4;
 
@@ -68,7 +71,8 @@ pub(in crate::config) fn intended(name: &str, is_shared: bool) -> Option<(&'stat
     let name = letters(name);
     let prefixes = ["etcd", "kelson", "experimental", "enable"];
     let name = prefixes.iter().fold(name.as_str(), |name, prefix| name.strip_prefix(prefix).unwrap_or(name));
-    if flags::all().any(|flag| letters(flag.name) == name && switched_by(flag.name).is_none()) {
+    if name == AUDIT_LOG_MODE || flags::all().any(|flag| letters(flag.name) == name && switched_by(flag.name).is_none())
+    {
         return None;
     }
     let name = SYNONYMS.iter().find(|(start, _)| is_variant(name, start)).map_or(name, |(_, switch)| switch);

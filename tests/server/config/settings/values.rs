@@ -164,6 +164,7 @@ fn variables_that_would_only_tune_a_protection_are_accepted() {
         "ETCD_AUDIT_LOG_MAXSIZE",
         "ETCD_AUDIT_LOG_MAXAGE",
         "ETCD_AUDIT_LOG_FORMAT",
+        "ETCD_AUDIT_LOG_MODE",
         "ETCD_BACKUP_DIR_OWNER",
         "ETCD_ENCRYPTION_KMS_TIMEOUT",
         "ETCD_ENCRYPTION_KEY_ROTATION_DAYS",
