@@ -2,7 +2,7 @@
 //!
 //! This module opens no files. `crate::tls` loads the certificates and applies the settings.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::{Config, Url};
 
@@ -119,6 +119,11 @@ impl Side {
             (Self::Peer, "allowed-cn" | "allowed-hostname") => format!("--peer-cert-{key}"),
             (Self::Peer, _) => format!("--peer-{key}"),
         }
+    }
+
+    /// Returns the directory of this side's self-signed certificate and its key.
+    pub(crate) fn auto_tls_dir(self, data_dir: &Path) -> PathBuf {
+        data_dir.join("fixtures").join(self.name())
     }
 
     fn name(self) -> &'static str {

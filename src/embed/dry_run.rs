@@ -18,7 +18,7 @@ use crate::config::{Address, Config, LogOutput};
 use crate::logging;
 use crate::storage::data_dir;
 use crate::storage::fs::{RealDisk, parent_of};
-use crate::tls::{Transports, self_signed_directory};
+use crate::tls::Transports;
 
 const NOT_A_FILE: &str = "expected a file, not a directory";
 const NOT_A_SOCKET: &str = "the file exists and is not a socket";
@@ -78,7 +78,7 @@ fn check_kms_socket(config: &Config) -> io::Result<()> {
 fn check_auto_tls(config: &Config) -> io::Result<()> {
     let Some(data_dir) = &config.data_dir else { return Ok(()) };
     for (side, tls) in [(Side::Client, &config.client_tls), (Side::Peer, &config.peer_tls)] {
-        let dir = self_signed_directory(data_dir, side);
+        let dir = side.auto_tls_dir(data_dir);
         if tls.makes_certificate() && ["cert.pem", "key.pem"].iter().any(|name| File::open(dir.join(name)).is_err()) {
             check_path(&side.flag("auto-tls"), &dir, can_create_directory)?;
         }

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::expiry::Expiry;
 use super::files::expiries;
-use super::{Transports, anchors, pem, self_signed};
+use super::{Transports, anchors, pem};
 use crate::base::blocking;
 use crate::config::Config;
 use crate::config::tls::{BucketTrust, Side};
@@ -68,7 +68,7 @@ pub fn configured_certificates(config: &Config) -> Vec<Expiry> {
         add(side.flag("cert-file"), tls.cert_file.clone());
         add(side.flag("trusted-ca-file"), tls.trusted_ca_file.clone());
         let data_dir = config.data_dir.as_ref().filter(|_| tls.makes_certificate());
-        add(side.flag("auto-tls"), data_dir.map(|dir| self_signed::directory(dir, side).join("cert.pem")));
+        add(side.flag("auto-tls"), data_dir.map(|dir| side.auto_tls_dir(dir).join("cert.pem")));
     }
     add(Side::Peer.flag("client-cert-file"), config.peer_tls.client_cert_file.clone());
     [read(&files), backup_cas(config)].concat()

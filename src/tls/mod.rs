@@ -44,7 +44,6 @@ pub use identity::{ClientIdentity, Encrypted, leaf_common_name};
 pub use inventory::{Inventory, configured_certificates};
 pub use peer_only::peer_trust_excludes_clients;
 pub use provider::provider;
-pub(crate) use self_signed::directory as self_signed_directory;
 pub use sniff::SniffedStream;
 pub use tokio_rustls::server::TlsStream;
 

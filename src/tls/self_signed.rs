@@ -12,7 +12,7 @@ use std::fs;
 use std::io::{self, Write};
 use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use rcgen::{
@@ -60,7 +60,7 @@ pub fn load_or_generate(side: Side, config: &Config, clock: &Clock) -> Result<Op
         let generated = files::parse_pair(&cert_file, cert.as_bytes(), &key_file, key.as_bytes(), &provider)?;
         return Ok(Some(KeyPairSource::InMemory { flag, pair: generated }));
     };
-    let directory = directory(data_dir, side);
+    let directory = side.auto_tls_dir(data_dir);
     let [cert_file, key_file] =
         ["cert.pem", "key.pem"].map(|file| TlsFile { flag: flag.clone(), path: directory.join(file) });
     if !is_usable(&cert_file, &key_file, &provider, now) {
@@ -75,11 +75,6 @@ pub fn load_or_generate(side: Side, config: &Config, clock: &Clock) -> Result<Op
         tracing::info!(certificate = %cert_file.path.display(), "generated a self-signed certificate");
     }
     Ok(Some(KeyPairSource::Files { cert: cert_file, key: key_file }))
-}
-
-/// Returns the directory of the generated files.
-pub fn directory(data_dir: &Path, side: Side) -> PathBuf {
-    data_dir.join(if side == Side::Client { "fixtures/client" } else { "fixtures/peer" })
 }
 
 /// Returns true if the files hold a matching, unexpired pair. Anything else is safe to replace,
