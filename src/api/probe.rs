@@ -298,8 +298,7 @@ fn refresh_node_gauges(metrics: &Metrics, node: &Node) {
     server.proposals_pending.set(saturating_i64(node.proposals_pending() as u64));
     server.auth_revision.set(saturating_i64(store.auth().load().revision()));
     server.set_cluster_version(&store.cluster_version());
-    // Includes alarms raised before this process started.
-    store.alarms().iter().for_each(|alarm| server.set_alarm(alarm, true));
+    server.set_active_alarms(&store.alarms());
     let (sizes, db_bytes) = (store.sizes(), saturating_i64(node.db_bytes()));
     let mvcc = &metrics.mvcc;
     mvcc.keys.set(saturating_i64(sizes.keys));

@@ -113,6 +113,8 @@ pub struct Server {
     pub auth_revision: IntGauge,
     /// By `server_id` and `alarm_type`; see [`Server::set_alarm`].
     pub alarms: IntGaugeVec,
+    /// The alarms whose series are 1.
+    raised_alarms: Mutex<Vec<pb::AlarmMember>>,
     cluster_version: IntGaugeVec,
     /// The version whose `cluster_version` series is 1.
     current_cluster_version: Mutex<String>,
@@ -429,6 +431,7 @@ impl Server {
                 &["cluster_version"],
             ),
             current_cluster_version: Mutex::default(),
+            raised_alarms: Mutex::default(),
             id: registrar.gauge_vec("etcd_server_id", "This member's ID, in hexadecimal.", &["server_id"]),
         }
     }
@@ -451,7 +454,19 @@ impl Server {
     /// Publishes the state of an alarm.
     pub fn set_alarm(&self, alarm: &pb::AlarmMember, is_raised: bool) {
         let labels = [&format!("{:x}", alarm.member_id), alarm.alarm().as_str_name()];
+        let mut raised_alarms = self.raised_alarms.lock();
+        raised_alarms.retain(|raised| raised != alarm);
+        raised_alarms.extend(is_raised.then_some(*alarm));
         self.alarms.with_label_values(&labels).set(i64::from(is_raised));
+    }
+
+    /// Publishes that exactly these alarms are active. A start and a state transfer change the alarms
+    /// without applying the requests that raised or cleared them.
+    pub fn set_active_alarms(&self, active: &[pb::AlarmMember]) {
+        let raised_alarms = self.raised_alarms.lock().clone();
+        for alarm in raised_alarms.iter().chain(active) {
+            self.set_alarm(alarm, active.contains(alarm));
+        }
     }
 }
 

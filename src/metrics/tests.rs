@@ -207,6 +207,15 @@ const REFERENCE_GROUPS: [(&str, &[&str]); 9] = [
 ];
 
 #[test]
+fn alarm_that_a_state_transfer_has_cleared_is_reported_as_cleared() {
+    let metrics = Metrics::new(&Config::for_test());
+    let [first, second] = [1, 2].map(|member_id| pb::AlarmMember { member_id, alarm: pb::AlarmType::Nospace.into() });
+    metrics.server.set_alarm(&first, true);
+    metrics.server.set_active_alarms(&[second]);
+    assert_eq!(["1", "2"].map(|id| metrics.server.alarms.with_label_values(&[id, "NOSPACE"]).get()), [0, 1]);
+}
+
+#[test]
 fn metrics_reference_is_up_to_date() {
     let metrics = Metrics::new(&Config { metrics: MetricsLevel::Extensive, ..Config::for_test() });
     // Some families are exported only once they have a series.
