@@ -69,6 +69,24 @@ groups:
           description: Writes are refused once it is full. Compact, delete (/debug/prefixes lists the largest prefixes), or raise --quota-backend-bytes.
           runbook: docs/src/run/alerts.md#kelsonquotanearlyused
 
+      - alert: KelsonDiskNearlyFull
+        expr: kelson_disk_free_bytes / kelson_disk_capacity_bytes < 0.15
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its disk left"
+          description: The cluster rejects writes once one voter's disk is full. Enlarge the volume, or delete and compact.
+          runbook: docs/src/run/alerts.md#kelsondisknearlyfull
+
+      - alert: KelsonAlarmActive
+        expr: max by (job, server_id, alarm_type) (etcd_debugging_server_alarms) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Member {{ $labels.server_id }} has the alarm {{ $labels.alarm_type }}"
+          description: The cluster rejects writes until the alarm is cleared. kelson explain gives the steps.
+          runbook: docs/src/run/alerts.md#kelsonalarmactive
+
       - alert: KelsonDamagedData
         expr: increase(kelson_scrub_damage_total[1h]) > 0
         labels: {severity: critical}

@@ -54,6 +54,34 @@ tests:
               description: Writes are refused once it is full. Compact, delete (/debug/prefixes lists the largest prefixes), or raise --quota-backend-bytes.
               runbook: docs/src/run/alerts.md#kelsonquotanearlyused
 
+  - name: a disk fills up, and its member raises an alarm that every member reports
+    interval: 1m
+    input_series:
+      - {series: 'kelson_disk_free_bytes{instance="a"}', values: "50x5 10x20"}
+      - {series: 'kelson_disk_capacity_bytes{instance="a"}', values: "100x26"}
+      - {series: 'etcd_debugging_server_alarms{job="etcd", instance="a", server_id="1f", alarm_type="NOSPACE"}', values: "0x9 1x9 0x9"}
+      - {series: 'etcd_debugging_server_alarms{job="etcd", instance="b", server_id="1f", alarm_type="NOSPACE"}', values: "0x9 1x9 0x9"}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: KelsonAlarmActive, exp_alerts: []}
+      - {eval_time: 15m, alertname: KelsonDiskNearlyFull, exp_alerts: []}
+      - eval_time: 15m
+        alertname: KelsonAlarmActive
+        exp_alerts:
+          - exp_labels: {severity: critical, job: etcd, server_id: 1f, alarm_type: NOSPACE}
+            exp_annotations:
+              summary: Member 1f has the alarm NOSPACE
+              description: The cluster rejects writes until the alarm is cleared. kelson explain gives the steps.
+              runbook: docs/src/run/alerts.md#kelsonalarmactive
+      - eval_time: 17m
+        alertname: KelsonDiskNearlyFull
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations:
+              summary: a has 10% of its disk left
+              description: The cluster rejects writes once one voter's disk is full. Enlarge the volume, or delete and compact.
+              runbook: docs/src/run/alerts.md#kelsondisknearlyfull
+      - {eval_time: 21m, alertname: KelsonAlarmActive, exp_alerts: []}
+
   - name: one certificate comes within 30 days of its expiry, and another expires
     interval: 1m
     input_series:
