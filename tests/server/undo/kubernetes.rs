@@ -71,6 +71,24 @@ async fn a_namespace_is_written_after_its_objects_and_each_object_after_its_owne
 }
 
 #[tokio::test]
+async fn only_a_restored_chain_of_owners_calls_for_a_restart_of_the_controller_manager() {
+    let member = TestServer::start().await;
+    let shell = Shell::new(&member.endpoint);
+    member.put(NAMESPACE, &object(json!({ "uid": "shop" }))).await;
+    member.put("/registry/deployments/shop/web", &owned("web", "widget")).await;
+    member.put("/registry/replicasets/shop/set", &owned("set", "web")).await;
+    let without_chain = member.put("/registry/pods/shop/pod", &owned("pod", "set")).await;
+    let with_chain = member.put("/registry/example.com/widgets/shop/widget", &object(json!({ "uid": "widget" }))).await;
+    member.kv().delete_range(delete("/", "0")).await.unwrap();
+
+    let undo = |to| format!("undo --namespace shop --to {to}");
+    shell.expect(undo(with_chain), 0, "restart kube-controller-manager").await;
+    let mut command = shell.command(undo(without_chain).as_bytes());
+    let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
+    assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
+}
+
+#[tokio::test]
 async fn objects_are_readable_on_a_terminal_and_unchanged_in_a_pipe() {
     let member = TestServer::start().await;
     let shell = Shell::new(&member.endpoint);

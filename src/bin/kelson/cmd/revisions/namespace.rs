@@ -4,10 +4,14 @@
 //!   rejects every creation in it, so no controller can replace an object that is still to come.
 //! - Deletions are admitted, and the garbage collector deletes an object whose owner is absent. So
 //!   each object is written after its owners.
+//! - The collector also remembers deleted owners by UID (its `absentOwnerCache`). If it sees an object
+//!   before that object's owner, it checks the owner against this cache, and deletes an owner that is
+//!   itself owned. Each resource has its own watch, so a pause precedes each depth from the second on.
 //! - The owners of an object that the API server has encrypted are unknown. Such objects follow the
 //!   others, in the order in which their resources usually own each other.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::time::Duration;
 
 use kelson::proto::Record;
 
@@ -27,6 +31,8 @@ const RESOURCES_MAX: usize = 100_000;
 const CHAIN_MAX: usize = 32;
 /// The depth of an encrypted object.
 const OPAQUE_DEPTH: usize = CHAIN_MAX + 1;
+/// The time that the garbage collector gets to see the owners, before their dependents are written.
+const OWNER_DELAY: Duration = Duration::from_secs(2);
 /// The built-in resources that own others, each before the resources that it owns.
 const OWNERS: [&str; 10] = [
     "deployments/",
@@ -100,6 +106,9 @@ impl Order {
                     return Err(failure(format!("the namespace has over {OBJECTS_MAX} objects: use --prefix")));
                 }
                 let metadata = Metadata::of(record.value());
+                if resource == b"pods/" && metadata.as_ref().is_some_and(Metadata::has_controller) {
+                    continue;
+                }
                 unordered += usize::from(metadata.is_none() && resource.contains(&b'.'));
                 let owners = metadata.as_ref().map(Metadata::owners).unwrap_or_default();
                 objects.push(Object { key: record.key().to_vec(), uid: metadata.map(|metadata| metadata.uid), owners });
@@ -117,12 +126,23 @@ impl Order {
             stages.extend(scope.resource(&object.key).map(|resource| Stage::new(scope, resource, depth)));
             depths.insert(object.key, depth);
         }
+        if depths.values().any(|depth| *depth > 1 && *depth != OPAQUE_DEPTH) {
+            warn(
+                "some owners have owners themselves, and a lagging garbage collector can delete them again: restart \
+                 kube-controller-manager before you apply the plan",
+            );
+        }
         Ok(Self { stages, depths, pods: scope.objects_prefix(b"pods/"), namespace })
     }
 
     /// Passes the stages to `writer`, each after the previous one has been written.
     pub async fn write(&self, writer: &mut Writer<'_>, old: &Source<'_>, new: &Source<'_>) -> Result<(), ExitError> {
+        let mut depth = 1;
         for stage in &self.stages {
+            if stage.depth > depth && writer.is_applying() {
+                depth = stage.depth;
+                tokio::time::sleep(OWNER_DELAY).await;
+            }
             // A restored Pod would claim to be ready at an address that it no longer has.
             let is_recreated = |record: &Record| {
                 stage.prefix == self.pods && Metadata::of(record.value()).is_some_and(|pod| pod.has_controller())

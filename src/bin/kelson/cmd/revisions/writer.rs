@@ -87,6 +87,11 @@ impl<'a> Writer<'a> {
         Self { client, keys, options, report, deletions }
     }
 
+    /// Returns false in a dry run.
+    pub fn is_applying(&self) -> bool {
+        self.options.is_applying
+    }
+
     /// Reports one outcome for each selected difference between the earlier state and the current one.
     pub async fn run(
         &mut self,
