@@ -59,6 +59,32 @@ async fn an_unapplied_plan_stops_a_mistyped_command() {
 }
 
 #[tokio::test]
+async fn a_plan_is_not_applied_to_another_cluster_or_without_its_foreign_source() {
+    let staging = TestServer::start().await;
+    let mut config = Config::for_test();
+    config.initial_cluster_token = "other".into();
+    let production = TestServer::start_with(config).await;
+    write(&staging, "/a=1 -/a").await;
+    write(&production, "/b=old /b=good").await;
+    let mut shell = Shell::new(&staging.endpoint);
+    shell.expect("ctl snapshot save s.db", 0, "").await;
+    shell.expect("undo --prefix / --to 2", 0, "Planned: restore 1").await;
+
+    shell.endpoint.clone_from(&production.endpoint);
+    let applies = ["undo --prefix / --to 2 --apply", "undo --prefix / --to 2 --planned-at 3 --apply"];
+    for line in applies {
+        shell.expect(line, 1, "made for another cluster").await;
+    }
+    let plan = "undo --prefix / --to 2 --from s.db --allow-other-cluster";
+    shell.expect(plan, 0, "Planned: restore 1, keep 1").await;
+    for line in applies {
+        shell.expect(line, 1, "pass both again").await;
+    }
+    shell.expect(format!("{plan} --apply"), 0, "Applied: restore 1, keep 1").await;
+    assert_eq!(contents(&production).await, "/a=1 /b=good");
+}
+
+#[tokio::test]
 async fn a_finished_plan_restores_nothing() {
     let member = TestServer::start().await;
     let shell = Shell::new(&member.endpoint);

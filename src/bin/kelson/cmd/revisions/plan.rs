@@ -28,6 +28,8 @@ const VALID_MILLIS_MIN: u64 = 60_000;
 const VALID_MILLIS_MAX: u64 = 15 * 60_000;
 /// An older plan belongs to another incident. It is outdated, and suggests no typing error.
 const PENDING_MILLIS_MAX: u64 = 24 * 3_600_000;
+/// The start of every plan's file name.
+const NAME_START: &str = "undo-";
 
 /// The two points that determine a plan's writes.
 #[derive(Clone, Serialize, Deserialize)]
@@ -48,6 +50,15 @@ struct Details {
     /// The size of etcd's database at that time, whose growth shows the cost of a watch.
     #[serde(skip_serializing_if = "Option::is_none")]
     etcd_bytes: Option<i64>,
+    /// True if `--from` may belong to another cluster, in which `to` means another state.
+    #[serde(default)]
+    has_foreign_source: bool,
+}
+
+impl Details {
+    fn is_pending(&self) -> bool {
+        !self.is_finished && age_millis(self.unix_millis) < PENDING_MILLIS_MAX
+    }
 }
 
 impl Plan {
@@ -77,10 +88,11 @@ pub(super) struct Plans<'a> {
     scope: &'a Scope,
     is_relative: bool,
     etcd_bytes: Option<i64>,
+    has_foreign_source: bool,
 }
 
 impl<'a> Plans<'a> {
-    pub fn new(cluster_id: u64, scope: &'a Scope, to: &str, etcd_bytes: Option<i64>) -> Self {
+    pub fn new(cluster_id: u64, scope: &'a Scope, to: &str, etcd_bytes: Option<i64>, has_foreign_source: bool) -> Self {
         let keys = scope.keys();
         let mut words = vec![base64(&keys.key), base64(&keys.range_end), to.to_owned()];
         words.extend(scope.namespace.clone());
@@ -88,7 +100,7 @@ impl<'a> Plans<'a> {
         let hash: String = hash.as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect();
         let state_dir = env::var_os("XDG_STATE_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
         let dir = state_dir.or_else(|| Some(env::home_dir()?.join(".local/state"))).map(|dir| dir.join("kelson"));
-        let stem = format!("undo-{cluster_id:016x}-");
+        let stem = format!("{NAME_START}{cluster_id:016x}-");
         Self {
             dir,
             name: format!("{stem}{hash}.json"),
@@ -96,6 +108,7 @@ impl<'a> Plans<'a> {
             scope,
             is_relative: to.trim_end().ends_with("ago"),
             etcd_bytes,
+            has_foreign_source,
         }
     }
 
@@ -110,6 +123,7 @@ impl<'a> Plans<'a> {
             unix_millis: Clock::system().unix_millis(),
             is_finished,
             etcd_bytes: self.etcd_bytes,
+            has_foreign_source: self.has_foreign_source,
         }
     }
 
@@ -134,7 +148,7 @@ impl<'a> Plans<'a> {
         match (pending.iter().rfind(is_same), pending.last()) {
             (Some((plan, _)), _) => Ok(Some(plan.clone())),
             (None, Some((plan, details))) => Err(self.typing_error(plan, details)),
-            (None, None) => Ok(None),
+            (None, None) => self.check_other_clusters(point, None).map(|()| None),
         }
     }
 
@@ -159,8 +173,33 @@ impl<'a> Plans<'a> {
         let is_reviewed = named.iter().any(|(plan, details)| may_mean(plan.to) && details.scope.covers(self.scope));
         match named.last() {
             Some((plan, details)) if !is_reviewed => Err(self.typing_error(plan, details)),
-            _ => Ok(None),
+            Some(_) => Ok(None),
+            None => self.check_other_clusters(point, Some(planned_at)).map(|()| None),
         }
+    }
+
+    /// Fails if the command matches a pending plan of another cluster, because it may lack `--endpoints`.
+    fn check_other_clusters(&self, point: RestorePoint, planned_at: Option<i64>) -> Result<(), ExitError> {
+        let is_meant = |plan: &Plan| {
+            point == RestorePoint::Revision(plan.to)
+                && planned_at.is_none_or(|revision| revision == plan.planned_at)
+                && plan.details.as_ref().is_some_and(|details| details.is_pending() && details.scope == *self.scope)
+        };
+        let plans = self.list_starting_with(NAME_START).unwrap_or_default();
+        if plans.iter().any(|(name, plan)| !name.starts_with(&self.stem) && is_meant(plan)) {
+            return Err(failure(
+                "this plan was made for another cluster: check --endpoints, or review this command first, without \
+                 --apply",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns true if the pending plan with these revisions may have shown another cluster's values.
+    pub fn needs_source(&self, to: i64, planned_at: i64) -> bool {
+        let pending = self.pending().unwrap_or_default();
+        let newest = pending.iter().rfind(|(plan, _)| plan.to == to && plan.planned_at == planned_at);
+        newest.is_some_and(|(_, details)| details.has_foreign_source)
     }
 
     /// Returns the size of etcd's database at the revision `planned_at`, if a readable plan records it.
@@ -184,11 +223,7 @@ impl<'a> Plans<'a> {
     fn pending(&self) -> Result<Vec<(Plan, Details)>, ExitError> {
         let all = self.list().map_err(|error| failure(format!("cannot list the plans: {error}; pass --planned-at")))?;
         let mut pending: Vec<_> = all.into_iter().filter_map(|(_, plan)| Some((plan.clone(), plan.details?))).collect();
-        pending.retain(|(_, details)| {
-            !details.is_finished
-                && details.scope.overlaps(self.scope)
-                && age_millis(details.unix_millis) < PENDING_MILLIS_MAX
-        });
+        pending.retain(|(_, details)| details.is_pending() && details.scope.overlaps(self.scope));
         pending.sort_by_key(|(_, details)| details.unix_millis);
         Ok(pending)
     }
@@ -205,11 +240,15 @@ impl<'a> Plans<'a> {
 
     /// Returns the cluster's plans with their file names.
     fn list(&self) -> io::Result<Vec<(String, Plan)>> {
+        self.list_starting_with(&self.stem)
+    }
+
+    fn list_starting_with(&self, start: &str) -> io::Result<Vec<(String, Plan)>> {
         let mut plans = Vec::new();
         let Some(dir) = &self.dir else { return Ok(plans) };
         for entry in unless_absent(fs::read_dir(dir))?.into_iter().flatten() {
             let name = entry?.file_name().to_string_lossy().into_owned();
-            if name.starts_with(&self.stem) {
+            if name.starts_with(start) {
                 match read(&dir.join(&name)) {
                     Ok(plan) => plans.push((name, plan)),
                     Err(error) => warn(&format!("ignoring the plan in {}: {error}", dir.join(name).display())),

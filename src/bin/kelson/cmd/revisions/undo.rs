@@ -80,7 +80,9 @@ async fn run(matches: Matches) -> Result<(), ExitError> {
     }
     let cluster_id = live::header(&client, &keys).await?.cluster_id;
     let server = server::identify(&client).await?;
-    let plans = Plans::new(cluster_id, &scope, matches.text("to"), server.etcd_bytes());
+    let has_source = matches.is_given(FROM.name);
+    let has_foreign_source = has_source && matches.is_on("allow-other-cluster");
+    let plans = Plans::new(cluster_id, &scope, matches.text("to"), server.etcd_bytes(), has_foreign_source);
     let saved = if is_applying { select_plan(&plans, &scope, point, planned_at)? } else { None };
     if let Some(plan) = &saved {
         point = RestorePoint::Revision(plan.to);
@@ -119,6 +121,9 @@ async fn run(matches: Matches) -> Result<(), ExitError> {
         return Err(failure(format!(
             "the backup may lack writes from before --to: review the plan first, or pass --to {revision}"
         )));
+    }
+    if is_applying && !has_source && plans.needs_source(revision, planned_at) {
+        return Err(failure("the plan was made with --from and --allow-other-cluster: pass both again"));
     }
 
     let plan = saved.unwrap_or_else(|| plans.create(revision, planned_at));
