@@ -16,6 +16,7 @@ use kelson::config::endpoint::Target;
 use kelson::internal::base::task;
 use kelson::internal::raft::transport::{self, Io};
 use kelson::internal::tls::Dialer;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::codegen::StdError;
 use tonic::transport::{Channel, Endpoint, Error};
 use tower::Service;
@@ -25,6 +26,8 @@ pub const REAL_MEMBERS: &str = "kelson-real-members";
 
 /// The maximum size of an HTTP response body.
 const BODY_BYTES_MAX: usize = 64 << 20;
+/// The client's connection preface, with an empty SETTINGS frame (RFC 9113, §3.4).
+const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 /// A member's client address and the TLS settings for dialing it.
 #[derive(Clone)]
@@ -102,6 +105,13 @@ impl Remote {
         let stream = transport::connect(&self.url).await?;
         let Some(dialer) = &self.dialer else { return Ok(stream) };
         Ok(Box::new(dialer.connect(self.server_name(), stream).await.map_err(io::Error::other)?))
+    }
+
+    /// Starts HTTP/2 on a connection of its own, and waits for the first byte of the response.
+    pub async fn probe(&self) -> io::Result<()> {
+        let mut stream = self.dial().await?;
+        stream.write_all(HTTP2_PREFACE).await?;
+        stream.read_u8().await.map(drop)
     }
 
     /// Returns the name that the member's certificate must match.

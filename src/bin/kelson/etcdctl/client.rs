@@ -51,6 +51,8 @@ const FIRST_RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
 const LEARNER_UNSUPPORTED: &str = "etcdserver: rpc not supported for learner";
 /// Time that a connection attempt runs alone before the next endpoint is dialed in parallel.
 const DIAL_STAGGER: Duration = Duration::from_millis(100);
+/// Time after which an endpoint that accepts connections but does not respond yields to the others.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Connection and output settings, resolved from flags and the environment.
 pub struct Settings {
@@ -276,9 +278,18 @@ impl Dialer {
         &self.endpoints[self.next.load(Ordering::Relaxed) % self.endpoints.len()].1
     }
 
-    /// Connects to the first endpoint that accepts. `time_limit` applies to each attempt. Retries
+    /// Returns true if an endpoint accepts connections but does not respond, as the host of a frozen
+    /// member does. A TLS handshake has ruled that out already.
+    async fn is_silent(&self, index: usize) -> bool {
+        let remote = &self.endpoints[index % self.endpoints.len()].1;
+        !remote.is_tls() && timeout(PROBE_TIMEOUT, remote.probe()).await.is_err()
+    }
+
+    /// Connects to the first endpoint that responds. `time_limit` applies to each attempt. Retries
     /// indefinitely, so the caller must enforce a deadline.
     async fn dial(&self, time_limit: Duration) -> Box<dyn Io> {
+        // If all endpoints are slow, the second round takes any of them.
+        let mut skips_silent = self.endpoints.len() > 1;
         loop {
             let first = self.next.load(Ordering::Relaxed);
             let dial = |index: usize| async move {
@@ -300,6 +311,9 @@ impl Dialer {
                 tokio::select! {
                     Some((index, dialed)) = dials.next() => match dialed {
                         Ok(stream) => {
+                            if skips_silent && self.is_silent(index).await {
+                                continue;
+                            }
                             self.next.store(index, Ordering::Relaxed);
                             self.last_error.lock().take();
                             return stream;
@@ -316,6 +330,7 @@ impl Dialer {
                     () = sleep(DIAL_STAGGER), if started < self.endpoints.len() => {}
                 }
             }
+            skips_silent = false;
             self.next.fetch_add(1, Ordering::Relaxed);
             sleep(RETRY_INTERVAL).await;
         }
@@ -624,6 +639,8 @@ mod tests {
     use std::cell::Cell;
     use std::ffi::OsString;
 
+    use tokio::net::TcpListener;
+
     use super::*;
 
     /// Counts the attempts made for a request that always fails with `rejection`.
@@ -652,6 +669,23 @@ mod tests {
         };
         assert_eq!(name("--insecure-discovery=false"), "example.com");
         assert_eq!(name("--insecure-discovery"), "a.example.com");
+    }
+
+    #[tokio::test]
+    async fn endpoint_that_accepts_but_never_responds_is_skipped() {
+        let frozen = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let healthy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoints = [&frozen, &healthy].map(|listener| listener.local_addr().unwrap().to_string());
+        tokio::spawn(async move {
+            loop {
+                drop(healthy.accept().await.unwrap());
+            }
+        });
+        let matches = Matches::parse(&[&crate::etcdctl::ROOT], Vec::new()).unwrap();
+        let access = Arc::new(options_from_flags(&matches).unwrap());
+        let client = Client::unconnected(&endpoints, access, &matches).unwrap();
+        client.dialer.dial(Duration::from_secs(60)).await;
+        assert_eq!(client.remote().url.to_string(), format!("http://{}", endpoints[1]));
     }
 
     #[tokio::test]
