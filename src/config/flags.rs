@@ -893,15 +893,15 @@ const EXTENSIONS: &[Flag] = &[
         "backup-dir",
         "",
         Kind::Path(|b| &mut b.config.backup.dir),
-        "Directory in which the leader stores backups. They consist of snapshots in etcd's format and the writes \
-         between them, from which `kelson restore` can restore any point in time. Use the same directory on all \
-         members, on a separate disk.",
+        "Directory in which the leader stores backups. They consist of base backups in etcd's format and the \
+         writes between them, from which `kelson restore` can restore any point in time. Use the same directory on \
+         all members, on a separate disk.",
     ),
     Flag::extension(
         "backup-compress-snapshots",
         "false",
         Kind::Bool(|b| &mut b.config.feature_gates.compresses_base_backups),
-        "Compress backup snapshots, which etcd's tools then cannot read directly. With encryption at rest, it \
+        "Compress base backups, which etcd's tools then cannot read directly. With encryption at rest, it \
          takes effect only with --encryption-compress.",
     ),
     Flag::extension(
@@ -916,7 +916,7 @@ const EXTENSIONS: &[Flag] = &[
         "backup-interval",
         "6h",
         Kind::Duration(|b| &mut b.config.backup.interval),
-        "Interval between backup snapshots.",
+        "Interval between base backups.",
     ),
     Flag::extension(
         "backup-log-interval",

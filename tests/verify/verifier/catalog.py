@@ -178,7 +178,7 @@ SUITES = (
     ),
     Suite(
         "simulation-operator", "faults",
-        "Under faults of volumes, flags and addresses, histories stay apart and self-healing prevents no recovery.",
+        "Under faults of volumes, flags and addresses, lineages stay apart and self-healing prevents no recovery.",
         formats.SIMULATION, (tools.SIM,),
         full='sim --seeds 1..2001 --operator --jobs "$(nproc)"',
         quick='sim --seeds 1..21 --operator --jobs "$(nproc)"',

@@ -19,7 +19,7 @@ pub const COMMAND: Command = Command {
     short: "Restore the latest state in memory and compare hashes",
     long: "Tests the backups on this machine, without contacting the cluster. Restores the latest state into an
 in-memory member that has no listeners, and compares its hash with the backup's. If there are two
-snapshots, also replays the log on the older one and compares the result with the newer one.
+base backups, also replays the log on the older one and compares the result with the newer one.
 
 Needs two to three times the data size in memory, and up to three times in TMPDIR. The data of an
 encrypted backup stays encrypted there.",
