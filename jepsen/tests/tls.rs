@@ -77,8 +77,8 @@ async fn tls_endpoints_require_a_client_certificate() {
         assert!(started.elapsed() < STARTUP_TIMEOUT, "{error}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let nobody = Credentials::read(&files[0].ca, None).unwrap();
-    for credentials in [Some(&nobody), None] {
+    let anonymous = Credentials::read(&files[0].ca, None).unwrap();
+    for credentials in [Some(&anonymous), None] {
         let client = Client::connect_lazy(&url, credentials, Duration::from_secs(2)).unwrap();
         assert!(client.head().await.is_err(), "a client without a certificate must be rejected");
     }

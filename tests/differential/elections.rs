@@ -18,7 +18,7 @@ fn call(method: &str, message: Value) -> Step {
 
 /// Returns steps that acquire a lock (sometimes twice) or start an election. The lease may not
 /// exist, in which case the request is rejected.
-pub fn begin(schema: &Schema, requests: &mut Requests) -> Vec<Step> {
+pub fn first_steps(schema: &Schema, requests: &mut Requests) -> Vec<Step> {
     let random = &mut requests.random;
     let (name, lease) = (random.pick(&NAMES), random.pick(&LEASES));
     let (key, range_end) = (format!("{name}/"), format!("{name}0"));

@@ -387,7 +387,7 @@ impl Generator {
         if !self.alarms.is_empty() {
             return self.push("Lease/LeaseLeases", &pb::LeaseLeasesRequest {});
         }
-        let steps = elections::begin(&self.schema, &mut self.requests);
+        let steps = elections::first_steps(&self.schema, &mut self.requests);
         self.queue.extend(steps);
     }
 

@@ -183,7 +183,7 @@ impl Requests {
             end_deletes(&mut txn);
         }
         if writes(&txn) {
-            straighten(&mut txn);
+            replace_inverted_ranges(&mut txn);
         }
         if self.random.below(150) == 0 {
             let count = self.random.pick(&[TXN_OPS_MAX - 1, TXN_OPS_MAX, TXN_OPS_MAX + 1]);
@@ -340,20 +340,20 @@ fn writes(txn: &pb::TxnRequest) -> bool {
 
 /// Replaces inverted ranges with single keys. etcd's permission check for an inverted range depends
 /// on the shape of its interval tree, and would decide whether the transaction's writes happen.
-fn straighten(txn: &mut pb::TxnRequest) {
-    let straight = |key: &Bytes, end: &mut Bytes| {
+fn replace_inverted_ranges(txn: &mut pb::TxnRequest) {
+    let replace = |key: &Bytes, end: &mut Bytes| {
         if end[..] != [0] && !end.is_empty() && *end <= *key {
             *end = Bytes::new();
         }
     };
     for compare in &mut txn.compare {
-        straight(&compare.key, &mut compare.range_end);
+        replace(&compare.key, &mut compare.range_end);
     }
     for operation in txn.success.iter_mut().chain(&mut txn.failure) {
         match &mut operation.request {
-            Some(Op::RequestRange(range)) => straight(&range.key, &mut range.range_end),
-            Some(Op::RequestDeleteRange(delete)) => straight(&delete.key, &mut delete.range_end),
-            Some(Op::RequestTxn(txn)) => straighten(txn),
+            Some(Op::RequestRange(range)) => replace(&range.key, &mut range.range_end),
+            Some(Op::RequestDeleteRange(delete)) => replace(&delete.key, &mut delete.range_end),
+            Some(Op::RequestTxn(txn)) => replace_inverted_ranges(txn),
             Some(Op::RequestPut(_)) | None => {}
         }
     }

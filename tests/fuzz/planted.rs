@@ -25,8 +25,8 @@ pub fn run() {
         return fuzz(|| Planted(bug));
     }
     for (bug, words) in BUGS {
-        let mut hunt = Command::new(std::env::current_exe().unwrap());
-        let output = hunt.args(["planted_bugs_are_found", "--exact"]).env(VARIABLE, bug).output().unwrap();
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        let output = child.args(["planted_bugs_are_found", "--exact"]).env(VARIABLE, bug).output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success(), "{bug} is not found");
         assert!(text.contains(words) && text.contains("KELSON_FUZZ_INPUT="), "{bug}: {text}");

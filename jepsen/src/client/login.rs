@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn token_is_sent_until_rejected() {
-        let (login, nobody) = (Login::of(GUEST), Login::default());
+        let (login, anonymous) = (Login::of(GUEST), Login::default());
         let user = login.0.as_ref().unwrap();
         *user.token.lock() = Some(AsciiMetadataValue::from_static("letters.7"));
         let shown = |login: &Login| {
@@ -144,7 +144,7 @@ mod tests {
             request.metadata().get(TOKEN).map(|token| token.to_str().unwrap().to_owned())
         };
         login.discard_if_rejected("etcdserver: permission denied");
-        assert_eq!((shown(&login).as_deref(), shown(&nobody)), (Some("letters.7"), None));
+        assert_eq!((shown(&login).as_deref(), shown(&anonymous)), (Some("letters.7"), None));
         // The form that the error takes in a watch's cancel reason.
         login.discard_if_rejected("rpc error: code = Unauthenticated desc = etcdserver: invalid auth token");
         assert_eq!(shown(&login), None);

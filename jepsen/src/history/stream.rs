@@ -280,7 +280,7 @@ mod tests {
         let (log, wrong) = Log::merge(1, &shown);
         assert_eq!((log.head(), log.entries[&3].node, wrong.len()), (4, 0, 1), "{wrong:?}");
         assert!(wrong[0].starts_with("node 1 skipped revision 3"), "{wrong:?}");
-        let nobody = [entry(0, 2, "a"), left_out, entry(1, 4, "c")];
-        assert_eq!((first_gap(1, 4, &nobody), Log::merge(1, &nobody).1.len()), (Some(3), 1));
+        let with_gap = [entry(0, 2, "a"), left_out, entry(1, 4, "c")];
+        assert_eq!((first_gap(1, 4, &with_gap), Log::merge(1, &with_gap).1.len()), (Some(3), 1));
     }
 }

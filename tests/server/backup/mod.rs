@@ -157,10 +157,10 @@ async fn run_workload(steps: std::ops::Range<u64>, channel: &Channel, store: &St
 }
 
 fn restore_state(from: &Path, at: RestorePoint) -> Result<StoreState, String> {
-    let (depot, catalogue) = backup::open(from.to_str().unwrap(), &Encryption::default())?;
-    let rewound = restore_to(&*depot, &catalogue, at)?;
-    assert_eq!(rewound.corruptions, Vec::<String>::new());
-    Ok(read_state(rewound.state.store()))
+    let (backup_store, catalog) = backup::open(from.to_str().unwrap(), &Encryption::default())?;
+    let restored = restore_to(&*backup_store, &catalog, at)?;
+    assert_eq!(restored.corruptions, Vec::<String>::new());
+    Ok(read_state(restored.state.store()))
 }
 
 /// Writes the state at `point` to a snapshot file.
@@ -173,8 +173,8 @@ pub fn export(from: &Path, point: RestorePoint, file: &Path) -> RestoredState {
 
 /// Returns the problems that `verify` reports.
 fn findings(from: &Path) -> Vec<String> {
-    let (depot, catalogue) = backup::open(from.to_str().unwrap(), &Encryption::default()).unwrap();
-    verify(&*depot, &catalogue).findings
+    let (backup_store, catalog) = backup::open(from.to_str().unwrap(), &Encryption::default()).unwrap();
+    verify(&*backup_store, &catalog).findings
 }
 
 fn read_catalog(from: &Path) -> Catalog {
@@ -241,8 +241,8 @@ async fn new_leader_continues_the_timeline() {
     let leader = cluster.leader().await;
     wait_for_backup_by_any(&cluster, cluster.member(leader).server().node().store().revision()).await;
 
-    let catalogue = read_catalog(backups.path());
-    let [timeline] = &catalogue.timelines[..] else { panic!("one cluster has one timeline: {catalogue:#?}") };
+    let catalog = read_catalog(backups.path());
+    let [timeline] = &catalog.timelines[..] else { panic!("one cluster has one timeline: {catalog:#?}") };
     assert_eq!(findings(backups.path()), Vec::<String>::new());
     let begins = timeline.bases[0].revision;
     for (revision, seen) in moments.iter().filter(|(revision, _)| **revision > begins) {
@@ -369,9 +369,9 @@ async fn verify_detects_corruption_and_restore_falls_back() {
         let name = path.strip_prefix(backups.path()).unwrap().to_str().unwrap();
         let good = fs::read(path).unwrap();
         // Vary the corrupted offset across files, from the first byte to the last.
-        let place = (good.len() - 1) * (number % 5) / 4;
+        let offset = (good.len() - 1) * (number % 5) / 4;
         let mut flipped = good.clone();
-        flipped[place] ^= 0x10;
+        flipped[offset] ^= 0x10;
         for bad in [flipped, good[..good.len() - 1].to_vec(), good[..good.len() / 2].to_vec(), Vec::new()] {
             fs::write(path, &bad).unwrap();
             let found = findings(backups.path());
@@ -386,10 +386,10 @@ async fn verify_detects_corruption_and_restore_falls_back() {
     let last = backups.path().join(&bases.last().unwrap().name);
     let good = fs::read(&last).unwrap();
     fs::write(&last, &good[..good.len() / 2]).unwrap();
-    let (depot, catalogue) = backup::open(backups.path().to_str().unwrap(), &Encryption::default()).unwrap();
-    let rewound = restore_to(&*depot, &catalogue, RestorePoint::Newest).unwrap();
-    assert_eq!(read_state(rewound.state.store()), newest);
-    assert_eq!(rewound.corruptions.len(), 1);
+    let (backup_store, catalog) = backup::open(backups.path().to_str().unwrap(), &Encryption::default()).unwrap();
+    let restored = restore_to(&*backup_store, &catalog, RestorePoint::Newest).unwrap();
+    assert_eq!(read_state(restored.state.store()), newest);
+    assert_eq!(restored.corruptions.len(), 1);
 }
 
 /// Enough keys that writing a snapshot takes noticeable time.
@@ -421,8 +421,8 @@ async fn crash_during_upload_leaves_a_valid_backup() {
         member.kill();
         let unfinished = objects(&backups).iter().filter(|path| is_unfinished(path)).count();
         assert_eq!(findings(&backups), Vec::<String>::new(), "round {round}");
-        let catalogue = read_catalog(&backups);
-        let listed: usize = catalogue.timelines.iter().map(|line| line.bases.len() + line.segments.len()).sum();
+        let catalog = read_catalog(&backups);
+        let listed: usize = catalog.timelines.iter().map(|line| line.bases.len() + line.segments.len()).sum();
         assert_eq!(listed + unfinished, objects(&backups).len());
         let Ok(_) = restore_state(&backups, RestorePoint::Newest) else {
             panic!("round {round}: nothing can be restored")
@@ -437,9 +437,9 @@ async fn crash_during_upload_leaves_a_valid_backup() {
     .await;
     member.stop().await;
     assert_eq!(read_catalog(&backups).timelines.len(), 1, "the cluster is the same");
-    let (depot, catalogue) = backup::open(backups.to_str().unwrap(), &Encryption::default()).unwrap();
-    let rewound = restore_to(&*depot, &catalogue, RestorePoint::Newest).unwrap();
-    assert_eq!(rewound.state.store().sizes().keys, FILLED_KEYS as u64 + KILLS + 1);
+    let (backup_store, catalog) = backup::open(backups.to_str().unwrap(), &Encryption::default()).unwrap();
+    let restored = restore_to(&*backup_store, &catalog, RestorePoint::Newest).unwrap();
+    assert_eq!(restored.state.store().sizes().keys, FILLED_KEYS as u64 + KILLS + 1);
 }
 
 fn is_unfinished(path: &Path) -> bool {
@@ -652,19 +652,21 @@ async fn restore_by_time_excludes_writes_after_clock_stepped_back() {
     write(&server, "behind").await;
     stop_member(server).await;
 
-    let depot = DirectoryStore::new(&backups, DiskReserve::Off);
+    let backup_store = DirectoryStore::new(&backups, DiskReserve::Off);
     let timeline = read_catalog(&backups).timelines.remove(0);
     let behind: Vec<&Segment> = timeline.segments.iter().filter(|segment| segment.last > index).collect();
     assert!(!behind.is_empty() && behind.len() < timeline.segments.len() / 2, "{timeline:#?}");
     for Segment { name, first, last, revision, .. } in behind {
-        let mut records = segment::decode(depot.get(name).unwrap()).unwrap();
+        let mut records = segment::decode(backup_store.get(name).unwrap()).unwrap();
         for record in &mut records {
             if let Record::TimeMark(instant) = record {
                 instant.unix_millis = 1000;
             }
         }
-        depot.put(&Segment::name(&timeline.name, 1000, *revision, *first, *last), &segment::encode(&records)).unwrap();
-        depot.remove(name).unwrap();
+        backup_store
+            .put(&Segment::name(&timeline.name, 1000, *revision, *first, *last), &segment::encode(&records))
+            .unwrap();
+        backup_store.remove(name).unwrap();
     }
 
     let server = Server::start(config()).await.unwrap();
@@ -678,44 +680,44 @@ async fn restore_by_time_excludes_writes_after_clock_stepped_back() {
 
 /// A backup store whose puts block while `is_held` is set.
 struct BlockingStore {
-    place: DirectoryStore,
+    directory: DirectoryStore,
     is_held: AtomicBool,
 }
 
 impl BackupStore for BlockingStore {
     fn list(&self) -> io::Result<Vec<ObjectInfo>> {
-        self.place.list()
+        self.directory.list()
     }
 
     fn exists(&self, name: &str) -> io::Result<bool> {
-        self.place.exists(name)
+        self.directory.exists(name)
     }
 
     fn get(&self, name: &str) -> io::Result<Vec<u8>> {
-        self.place.get(name)
+        self.directory.get(name)
     }
 
     fn put(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         while self.is_held.load(Ordering::Relaxed) {
             std::thread::sleep(Duration::from_millis(1));
         }
-        self.place.put(name, bytes)
+        self.directory.put(name, bytes)
     }
 
     fn put_stream(&self, name: &str, bytes: u64, content: &mut dyn io::Read) -> io::Result<u64> {
-        self.place.put_stream(name, bytes, content)
+        self.directory.put_stream(name, bytes, content)
     }
 
     fn reader<'a>(&'a self, name: &'a str) -> io::Result<Box<dyn io::Read + 'a>> {
-        self.place.reader(name)
+        self.directory.reader(name)
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.place.remove(name)
+        self.directory.remove(name)
     }
 
     fn sweep(&self, group: &str) -> io::Result<()> {
-        self.place.sweep(group)
+        self.directory.sweep(group)
     }
 }
 
@@ -724,25 +726,30 @@ async fn slow_store_does_not_coarsen_restore_times() {
     let backups = tempfile::tempdir().unwrap();
     let cluster = start(1, Backup::default()).await;
     let (server, client) = (cluster.member(0).server(), cluster.client());
-    let place = DirectoryStore::new(backups.path(), DiskReserve::Off);
-    let depot = Arc::new(BlockingStore { place, is_held: AtomicBool::new(false) });
+    let directory = DirectoryStore::new(backups.path(), DiskReserve::Off);
+    let backup_store = Arc::new(BlockingStore { directory, is_held: AtomicBool::new(false) });
     let (options, status) =
         (fast_backups(backups.path(), LONG_INTERVAL), Arc::new(backup::BackupStatus::new(LONG_INTERVAL)));
     let config = kelson::Config { backup: options, ..kelson::Config::for_test() };
-    let keeping =
-        tokio::spawn(backup::run(server.node().clone(), depot.clone(), config, status, backup::Shutdown::default()));
+    let uploader = tokio::spawn(backup::run(
+        server.node().clone(),
+        backup_store.clone(),
+        config,
+        status,
+        backup::Shutdown::default(),
+    ));
     wait_for_backup(server, server.node().store().revision()).await;
 
-    depot.is_held.store(true, Ordering::Relaxed);
+    backup_store.is_held.store(true, Ordering::Relaxed);
     let mut times = Vec::new();
     for number in 0..20 {
         client.put("key", number.to_string()).await.unwrap();
         tokio::time::sleep(Duration::from_millis(100)).await;
         times.push(server.node().meter().clock.unix_millis());
     }
-    depot.is_held.store(false, Ordering::Relaxed);
+    backup_store.is_held.store(false, Ordering::Relaxed);
     wait_for_backup(server, server.node().store().revision()).await;
-    keeping.abort();
+    uploader.abort();
     cluster.shutdown().await;
     let revisions: BTreeSet<_> =
         times.iter().map(|time| restore_state(backups.path(), RestorePoint::Time(*time)).unwrap().0.revision).collect();

@@ -442,8 +442,8 @@ fn exit_codes_match_etcd() {
         "invalid value \"abc\" for flag -heartbeat-interval: expected an integer without a sign \
          or a unit, such as 1000; see kelson --help\n"
     );
-    let slip = String::from_utf8(kelson(&["--lisen-client-urls=x"]).stderr).unwrap();
-    assert!(slip.contains(" (did you mean listen-client-urls?); see kelson --help"), "{slip}");
+    let misspelled = String::from_utf8(kelson(&["--lisen-client-urls=x"]).stderr).unwrap();
+    assert!(misspelled.contains(" (did you mean listen-client-urls?); see kelson --help"), "{misspelled}");
     let forbidden = kelson(&["--election-timeout=200"]);
     assert_eq!(forbidden.status.code(), Some(1));
     let line: serde_json::Value = serde_json::from_slice(&forbidden.stderr).expect("one line of JSON");

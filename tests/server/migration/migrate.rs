@@ -486,11 +486,11 @@ async fn write_until_refused(client: StoreClient) -> i64 {
 #[tokio::test]
 async fn fence_stops_writes_and_keeps_all_acknowledged_ones() {
     for program in source_programs() {
-        fence(&program).await;
+        assert_fences(&program).await;
     }
 }
 
-async fn fence(program: &Path) {
+async fn assert_fences(program: &Path) {
     let scratch = Scratch::new();
     let (old, new) = (scratch.path("old"), scratch.path("new"));
     let source = Member::on_data_dir(program, &old).started().await;

@@ -659,12 +659,12 @@ async fn grpc_proxy_namespace_confines_clients_to_hidden_prefix() {
     ask.send(watch).await.unwrap();
     let mut watched = watches.watch(ReceiverStream::new(asked)).await.unwrap().into_inner();
     assert!(watched.message().await.unwrap().unwrap().created);
-    let (mut client, mut whole) = (KvClient::new(channel), member.client().kv(0));
-    whole.put(put("k", "theirs")).await.unwrap();
+    let (mut client, mut direct) = (KvClient::new(channel), member.client().kv(0));
+    direct.put(put("k", "theirs")).await.unwrap();
     client.put(put("k", "v")).await.unwrap();
     let keys = |response: tonic::Response<pb::RangeResponse>| grpc::keys(response.get_ref());
     assert_eq!(keys(client.range(range("\0", "\0")).await.unwrap()), ["k"]);
-    assert_eq!(keys(whole.range(range("\0", "\0")).await.unwrap()), ["k", "team/k"]);
+    assert_eq!(keys(direct.range(range("\0", "\0")).await.unwrap()), ["k", "team/k"]);
     let events = watched.message().await.unwrap().unwrap().events;
     assert_eq!(events.iter().map(|event| event.kv.as_ref().unwrap().key()).collect::<Vec<_>>(), [b"k"]);
     assert_eq!(client.put(put("", "v")).await.unwrap_err().message(), "etcdserver: key is not provided");

@@ -199,8 +199,8 @@ async fn lock(mut client: Client) -> Checked {
 async fn election(mut client: Client) -> Checked {
     let id = client.lease_grant(60, None).await?.id();
     let name = key("election");
-    let nobody = refusal(client.leader(&*name).await)?;
-    equal(&*nobody, "Unknown: election: no leader")?;
+    let no_leader = refusal(client.leader(&*name).await)?;
+    equal(&*no_leader, "Unknown: election: no leader")?;
     let won = client.campaign(&*name, "one", id).await?;
     let leader = won.leader().ok_or("no leader key")?.clone();
     equal(client.leader(&*name).await?.kv().map(|kv| kv.value()), Some(b"one".as_slice()))?;

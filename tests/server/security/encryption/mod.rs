@@ -590,8 +590,8 @@ async fn new_leader_continues_timeline_encrypted_with_another_key() {
     drop(members);
 
     let from = backups.to_str().unwrap();
-    let (_, catalogue) = kelson::internal::backup::open(from, &Encryption::default()).unwrap();
-    assert_eq!(catalogue.timelines.len(), 1, "{catalogue:#?}");
+    let (_, catalog) = kelson::internal::backup::open(from, &Encryption::default()).unwrap();
+    assert_eq!(catalog.timelines.len(), 1, "{catalog:#?}");
     let all = KeyFile::new(directory.path(), &KEYS).flag();
     let (is_whole, printed) = run(&["backup", "verify", "--from", from, &all]);
     assert!(is_whole && printed.contains("all are intact"), "{printed}");

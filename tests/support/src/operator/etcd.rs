@@ -117,7 +117,7 @@ impl Cluster<'_> {
         let wals: Vec<Wal> = self.members.iter().map(|member| member.wal).collect();
         let is_usable = |imported: &Imported| imported.members.iter().map(|files| files.wal).eq(wals.iter().copied());
         if !self.imported.as_ref().is_some_and(is_usable) {
-            self.act_first(Action::Import)?;
+            self.act_as_prerequisite(Action::Import)?;
         }
         let imported = self.imported.clone().ok_or_else(|| Failure::new(Kind::Harness, "nothing was imported"))?;
         self.stop_all()?;

@@ -30,7 +30,7 @@ enum Scenario {
     /// killed once the victim serves, so that the victim's copy is the only one.
     WitnessDiesLater,
     /// The same, but the witness is killed before the victim starts. No member can then notice
-    /// that the victim was rolled back, so this scene is only for faults that show in its files.
+    /// that the victim was rolled back, so this scenario is only for faults that show in its files.
     WitnessDiesFirst,
 }
 
@@ -92,7 +92,7 @@ impl Cluster<'_> {
     fn older_copy(&mut self, kinds: &[Action], is_suitable: impl Fn(&ClusterCopy) -> bool) -> Result<usize> {
         if !self.copies.iter().any(&is_suitable) {
             let kind = self.random.pick(kinds);
-            self.act_first(kind)?;
+            self.act_as_prerequisite(kind)?;
         }
         let suitable: Vec<usize> = (0..self.copies.len()).filter(|at| is_suitable(&self.copies[*at])).collect();
         Ok(self.random.pick(&suitable))
@@ -117,7 +117,7 @@ impl Cluster<'_> {
     }
 
     /// Stops one member, changes its files, starts it, and repairs it if it refuses.
-    pub fn act_on_one(&mut self, action: Action) -> Result<Outcome> {
+    pub fn change_one_member(&mut self, action: Action) -> Result<Outcome> {
         let (victim, is_single) = (self.random.below(self.members.len()), self.members.len() == 1);
         let wal = self.members[victim].wal;
         let kinds = [Action::CopyStopped, Action::CopyAtomic, Action::CopyRunning];
@@ -131,18 +131,18 @@ impl Cluster<'_> {
         // Such a member exits only once both others contradict it, and is never repaired from them.
         let is_other_history = action == Action::SwapMember && self.copies[copy].history != self.history;
         let scenes = [Scenario::Serving, Scenario::WitnessDiesLater, Scenario::AllDown, Scenario::WitnessDiesFirst];
-        let scene =
+        let scenario =
             if is_single { Scenario::AllDown } else { self.random.pick(&scenes[..if needs_witness { 2 } else { 4 }]) };
         // A killed member of an earlier release has no record of where its WAL ended.
         let hides_old_wal = self.program == Program::Former && matches!(action, Action::SwapFile | Action::StaleWalDir);
         let kill = action == Action::Kill || action != Action::Stop && self.random.percent(50) && !hides_old_wal;
-        self.take_down(victim, scene, kill)?;
+        self.stop_victim(victim, scenario, kill)?;
         self.program = Program::Kelson;
 
         let (saved, was_corrupted) = (self.members[victim].save()?, self.starts[victim].may_exit_once);
         for tries_left in (0..if action.corrupts_one_file() && is_single { TRIES_MAX } else { 1 }).rev() {
             let expect = self.change_files(action, victim, copy, &saved.tree)?;
-            self.bring_up(victim, scene, expect, needs_witness && !is_other_history)?;
+            self.restart_victim(victim, scenario, expect, needs_witness && !is_other_history)?;
             if tries_left == 0 || self.starts[victim].outcome == Outcome::Served {
                 break;
             }
@@ -166,9 +166,9 @@ impl Cluster<'_> {
         Ok(outcome)
     }
 
-    fn take_down(&mut self, victim: usize, scene: Scenario, kill: bool) -> Result {
+    fn stop_victim(&mut self, victim: usize, scenario: Scenario, kill: bool) -> Result {
         let (witness, third) = ((victim + 1) % 3, (victim + 2) % 3);
-        match scene {
+        match scenario {
             Scenario::AllDown => self.stop(self.all(), kill),
             Scenario::Serving => {
                 self.stop([victim], kill)?;
@@ -179,20 +179,20 @@ impl Cluster<'_> {
                 self.stop([third], true)?;
                 self.write()?;
                 self.stop([victim], kill)?;
-                self.stop((scene == Scenario::WitnessDiesFirst).then_some(witness), true)
+                self.stop((scenario == Scenario::WitnessDiesFirst).then_some(witness), true)
             }
         }
     }
 
-    fn bring_up(&mut self, victim: usize, scene: Scenario, expect: Expect, needs_witness: bool) -> Result {
+    fn restart_victim(&mut self, victim: usize, scenario: Scenario, expect: Expect, needs_witness: bool) -> Result {
         let (witness, third) = ((victim + 1) % 3, (victim + 2) % 3);
         self.start(victim, expect)?;
-        if scene == Scenario::WitnessDiesLater {
+        if scenario == Scenario::WitnessDiesLater {
             // A member that fetches its state from the others may need both of them.
             if needs_witness { self.settle() } else { self.settle_briefly() }?;
             self.stop((self.starts[victim].outcome == Outcome::Served).then_some(witness), true)?;
         }
-        if matches!(scene, Scenario::WitnessDiesLater | Scenario::WitnessDiesFirst) {
+        if matches!(scenario, Scenario::WitnessDiesLater | Scenario::WitnessDiesFirst) {
             self.start(third, Expect::Serve)?;
             self.settle_briefly()?;
         }

@@ -127,7 +127,7 @@ impl Cluster<'_> {
         }
         self.write()?;
         if is_imported && self.options.etcd.is_none() {
-            self.act_first(Action::Import)?;
+            self.act_as_prerequisite(Action::Import)?;
         }
         // A second WAL segment is expensive, and matters most where single files are lost.
         let percent = if first.corrupts_one_file() { 50 } else { 8 };
@@ -137,7 +137,7 @@ impl Cluster<'_> {
         }
         if self.program == Program::Former && size > 1 {
             // Only a leader of this release notices a follower that was rolled back.
-            self.act_first(Action::CopyAtomic)?;
+            self.act_as_prerequisite(Action::CopyAtomic)?;
             self.stop_all()?;
             self.program = Program::Kelson;
             self.start_all(Expect::Serve)?;
@@ -159,7 +159,7 @@ impl Cluster<'_> {
             Action::Import => self.import(),
             Action::ReturnToEtcd => self.return_to_etcd(),
             Action::StartEtcd => self.start_etcd_by_mistake(),
-            _ => self.act_on_one(action),
+            _ => self.change_one_member(action),
         };
         self.report.outcomes.push((action.name(), outcome.as_ref().map_or("FAILED", |outcome| outcome.name())));
         self.history += usize::from(action.starts_history());
@@ -169,7 +169,7 @@ impl Cluster<'_> {
     }
 
     /// Performs an action on which the current one depends, and writes after it.
-    pub fn act_first(&mut self, action: Action) -> Result {
+    pub fn act_as_prerequisite(&mut self, action: Action) -> Result {
         let current = self.action;
         self.act(action)?;
         self.write()?;

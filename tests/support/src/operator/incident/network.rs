@@ -21,7 +21,7 @@ impl Deployment<'_> {
     pub fn reused_address(&mut self) -> Result {
         let [wiped, moved, third] = self.shuffled();
         let other = self.add_host('x')?;
-        self.trade_addresses(moved, other, &[wiped, third])?;
+        self.swap_addresses(moved, other, &[wiped, third])?;
 
         // Two clusters that both leave the token at its default share it.
         self.hosts[other].token = self.random.pick(&["test", "test", TOKEN]);
@@ -42,11 +42,11 @@ impl Deployment<'_> {
         self.voters(&[other])?;
         self.state = parked;
         self.stop(&[other])?;
-        self.trade_addresses(moved, other, &[wiped, third])
+        self.swap_addresses(moved, other, &[wiped, third])
     }
 
     /// Moves a member to the address of the stopped host `to`, which gets the old address.
-    fn trade_addresses(&mut self, at: usize, to: usize, others: &[usize]) -> Result {
+    fn swap_addresses(&mut self, at: usize, to: usize, others: &[usize]) -> Result {
         let body = json!({ "ID": self.member_id(at)?, "peerURLs": [self.peer_url(to)] }).to_string();
         self.note(format!("member update {}", self.hosts[at].name));
         self.stop(&[at])?;
