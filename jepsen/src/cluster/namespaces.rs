@@ -85,6 +85,8 @@ impl Namespaces {
         for member in 0..members {
             let mut command = Command::new("setpriv");
             command.args(["--pdeathsig", "KILL", "--", "unshare", "--net", "--", "sleep", "infinity"]);
+            // Ctrl-C must not reach the holder, or its veth pair is gone before `drop` deletes it.
+            command.process_group(0);
             spaces.0.push(command.stdin(Stdio::null()).spawn()?);
             spaces.connect(member)?;
         }
