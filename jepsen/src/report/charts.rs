@@ -6,14 +6,13 @@ use std::fmt::Write as _;
 
 use super::html::{escape, seconds};
 use super::legend;
+use super::tally::is_from_client;
 use crate::check::finding::Anomaly;
 use crate::history::files::{Fault, History};
 use crate::history::op::{Op, Request};
 
 const WIDTH: f64 = 960.0;
 const LEFT: f64 = 60.0;
-/// Process numbers from this value up belong to status samplers and final reads.
-const CLIENT_PROCESS_LIMIT: u32 = 10_000;
 /// Minimum margin around the first anomaly in the timeline, in nanoseconds.
 const MARGIN_NANOS: u64 = 20_000_000;
 /// Maximum number of operations drawn in a timeline.
@@ -200,9 +199,7 @@ fn times(end: u64, y: f64) -> String {
 /// Groups client operations by the second in which they completed.
 fn per_second(history: &History) -> Vec<Vec<&Op>> {
     let mut buckets: Vec<Vec<&Op>> = vec![Vec::new(); (end_of(history) / SECOND + 1) as usize];
-    for op in
-        history.ops.iter().filter(|op| op.process < CLIENT_PROCESS_LIMIT && !matches!(op.request, Request::Hold(..)))
-    {
+    for op in history.ops.iter().filter(|op| is_from_client(op) && !matches!(op.request, Request::Hold(..))) {
         buckets[(op.end / SECOND) as usize].push(op);
     }
     buckets

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api;
 use crate::check::finding::{Finding, Judgement};
+use crate::check::once;
 use crate::history::files::{DataLoss, Fault, History};
 use crate::history::op::{Op, Request};
 use crate::nemesis::schedule::{FaultCategory, Kind};
@@ -222,11 +223,16 @@ impl std::fmt::Display for Tally {
     }
 }
 
+/// Returns true for the workload's load, which includes the puts during scripted leader changes.
+pub(super) fn is_from_client(op: &Op) -> bool {
+    op.process < CLIENT_PROCESS_LIMIT || matches!(&op.request, Request::Put(put) if put.key.starts_with(once::PREFIX))
+}
+
 /// Returns the sorted completion times of successful client operations that need a quorum.
 fn answers(ops: &[Op]) -> Vec<u64> {
     let serves = |op: &&Op| {
         let asks = !op.request.may_be_stale() && !matches!(op.request, Request::Status | Request::HashKv(_));
-        op.process < CLIENT_PROCESS_LIMIT && asks && op.reply().is_some() && !matches!(op.request, Request::Hold(..))
+        is_from_client(op) && asks && op.reply().is_some() && !matches!(op.request, Request::Hold(..))
     };
     let mut times: Vec<u64> = ops.iter().filter(serves).map(|op| op.end).collect();
     times.sort_unstable();
@@ -317,6 +323,20 @@ mod tests {
         assert_eq!(gap_between(&answers, 0, 400, 400), 200);
         assert_eq!(gap_between(&answers, 350, 390, 400), 100);
         assert_eq!(gap_between(&[], 0, 400, 400), 400);
+    }
+
+    #[test]
+    fn puts_during_leader_changes_count_as_service() {
+        let put = |end, key: &str| Op {
+            id: end,
+            process: CLIENT_PROCESS_LIMIT,
+            node: 0,
+            start: 0,
+            end,
+            request: Request::put(key, ""),
+            outcome: Outcome::Ok { out: Reply::default() },
+        };
+        assert_eq!(answers(&[put(1, "once/0001"), put(2, "probe")]), [1]);
     }
 
     #[test]
