@@ -54,42 +54,42 @@ impl LimitedMember {
 
 #[tokio::test]
 async fn the_memory_limit_follows_the_cgroup() {
-    let Some(machine) = LimitedMember::start(&[]).await else { return };
+    let Some(limited) = LimitedMember::start(&[]).await else { return };
     for (file, mebibytes) in [("memory.max", 2), ("memory.high", 3)] {
-        machine.set_limit(file, mebibytes * MIB);
-        machine.wait_for_log(&format!(" of {mebibytes} MiB are used")).await;
-        until("writes are rejected", async || !machine.accepts(b"v").await).await;
-        machine.set_limit(file, "max");
-        until("writes are accepted", async || machine.accepts(b"v").await).await;
+        limited.set_limit(file, mebibytes * MIB);
+        limited.wait_for_log(&format!(" of {mebibytes} MiB are used")).await;
+        until("writes are rejected", async || !limited.accepts(b"v").await).await;
+        limited.set_limit(file, "max");
+        until("writes are accepted", async || limited.accepts(b"v").await).await;
     }
 }
 
 #[tokio::test]
 async fn data_on_tmpfs_counts_as_memory_until_it_is_compacted() {
-    let Some(machine) = LimitedMember::start(&[]).await else { return };
-    machine.set_limit("memory.max", 384 * MIB);
-    machine.wait_for_log("memory limit has changed").await;
+    let Some(limited) = LimitedMember::start(&[]).await else { return };
+    limited.set_limit("memory.max", 384 * MIB);
+    limited.wait_for_log("memory limit has changed").await;
     let (mut value, mut written) = (vec![0; MIB], 0);
-    while !machine.member.log().contains("by files on tmpfs") {
+    while !limited.member.log().contains("by files on tmpfs") {
         getrandom::fill(&mut value).unwrap();
-        written += usize::from(machine.accepts(&value).await);
-        assert!(written < 768, "twice the limit was written:\n{}", machine.member.log());
+        written += usize::from(limited.accepts(&value).await);
+        assert!(written < 768, "twice the limit was written:\n{}", limited.member.log());
     }
-    let mut kv = machine.member.client().kv(0);
+    let mut kv = limited.member.client().kv(0);
     let deleted = kv.delete_range(pb::DeleteRangeRequest { key: "k".into(), ..Default::default() }).await.unwrap();
     let revision = deleted.into_inner().header.unwrap().revision;
     kv.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
-    machine.wait_for_log("clearing alarm NOSPACE").await;
+    limited.wait_for_log("clearing alarm NOSPACE").await;
 }
 
 #[tokio::test]
 async fn a_file_system_without_a_size_is_not_full() {
     let flags = ["--backup-dir=tmpfs/backups", "--snapshot-count=2", "--snapshot-log-bytes=1"];
-    let Some(machine) = LimitedMember::start(&flags).await else { return };
+    let Some(limited) = LimitedMember::start(&flags).await else { return };
     for _ in 0..5 {
-        assert!(machine.accepts(b"v").await);
+        assert!(limited.accepts(b"v").await);
     }
-    machine.wait_for_log("backup written").await;
-    machine.wait_for_log("saved snapshot").await;
-    assert!(!machine.member.log().contains("disk full"), "{}", machine.member.log());
+    limited.wait_for_log("backup written").await;
+    limited.wait_for_log("saved snapshot").await;
+    assert!(!limited.member.log().contains("disk full"), "{}", limited.member.log());
 }
