@@ -259,8 +259,8 @@ impl DiskSpace {
             self.set_flush_bytes(flush_bytes());
             self.poll_with(reclaimable);
             let share_bytes = self.writable_bytes().div_ceil(COPIES_PER_WRITE * voters.max(1) as u64);
-            // Every voter may exceed its share by one write. The whole reserve has space for that, but a
-            // part may not, because the ballast holds up to half of it.
+            // Every voter may exceed its share by one write. A partly used reserve leaves too little space
+            // for that, because the ballast holds up to half of it.
             let is_strict = self.reading.lock().is_low && !reclaimable.needs_write;
             self.write_budget.set_write_bytes_max(if is_strict { share_bytes } else { u64::MAX });
             share_bytes
