@@ -130,14 +130,21 @@ fn check_lost_keys(builder: &mut ConfigBuilder, document: &yaml::Document<'_>) {
         builder.warn(format!("ignoring the configuration file from line {line}: only its first YAML document is read"));
     }
     let mut lost = BTreeMap::new();
+    let mut empty = BTreeMap::new();
     for [key, value] in &document.pairs {
         let flag = item_text(key).and_then(|name| flags::find(&fold_case(&excerpt(name))));
-        if let Some(flag) = flag.filter(|flag| flag.is_extension && !builder.is_given(flag.name))
-            && let Some(value) = item_text(value).filter(|value| *value != flag.default)
+        let Some(flag) = flag.filter(|flag| flag.is_extension && !builder.is_given(flag.name)) else { continue };
+        if item_text(value).is_none() {
+            empty.insert(flag.name, key.line);
+        }
+        if let Some(value) = item_text(value).filter(|value| *value != flag.default)
             && (protections::is_enabling(value) || protections::switched_by(flag.name).is_none())
         {
             lost.insert(flag.name, (key.line, value));
         }
+    }
+    for (name, line) in empty.into_iter().filter(|(name, _)| !lost.contains_key(name)) {
+        protections::warn_empty(builder, name, &format!("line {line}: the key {name}"));
     }
     for (name, (line, value)) in lost {
         let mistake = format!("line {line}: the key {name} is misplaced or repeated as empty");
@@ -161,6 +168,7 @@ fn check_ignored_key(builder: &mut ConfigBuilder, key: &str, node: &Node<'_>) {
         _ => protections::intended(&excerpt(key), false),
     });
     let subject = format!("line {}: the key {}", node.line, excerpt(key));
+    values::check_ignored_retention(builder, &excerpt(key), false, &format!("{subject} is ignored"));
     if let Some(character) = stray_character(key) {
         builder.reject(format!("{subject} has {character}; remove it"));
     } else if let Some((protection, switch)) = intended {

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use strsim::osa_distance;
 
+use super::values;
 use crate::config::builder::ConfigBuilder;
 use crate::config::{AuditLog, Backup, flags};
 
@@ -158,9 +159,10 @@ impl Protection {
 
 /// Checks the command line, in `ignored`, which a configuration file has replaced.
 pub(in crate::config) fn check_ignored_flags(builder: &mut ConfigBuilder, ignored: &ConfigBuilder) {
-    for (name, _) in ignored.settings().iter().filter(|(_, value)| is_enabling(value)) {
-        if let Some(protection) = switched_by(name) {
-            let mistake = format!("--{name} is ignored with a configuration file");
+    for (name, value) in ignored.settings() {
+        let mistake = format!("--{name} is ignored with a configuration file");
+        values::check_ignored_retention(builder, name, false, &mistake);
+        if let Some(protection) = switched_by(name).filter(|_| is_enabling(value)) {
             protection.require(builder, &mistake, &format!("set {name} in the file"));
         }
     }
@@ -183,9 +185,16 @@ pub(in crate::config) fn check_empty_flags(builder: &mut ConfigBuilder, values: 
                     "give it once",
                 );
             } else {
-                builder.warn(format!("--{name} is empty, which leaves {} off", protection.title));
+                warn_empty(builder, name, &format!("--{name}"));
             }
         }
+    }
+}
+
+/// Warns if the flag `name`, which `subject` gives an empty value, leaves a protection off.
+pub(in crate::config) fn warn_empty(builder: &mut ConfigBuilder, name: &str, subject: &str) {
+    if let Some(protection) = switched_by(name).filter(|protection| !protection.is_set(builder)) {
+        builder.warn(format!("{subject} is empty, which leaves {} off", protection.title));
     }
 }
 

@@ -5,6 +5,9 @@
 use std::path::{Path, absolute};
 use std::time::Duration;
 
+use strsim::osa_distance;
+
+use super::protections::letters;
 use crate::config::builder::ConfigBuilder;
 use crate::config::go_parse::parse_uint;
 use crate::config::{Config, flags};
@@ -24,6 +27,8 @@ const DURATIONS: [(&str, Duration); 4] = [
 const SIZES: [(&str, u64); 2] = [("memory-limit", 8 << 20), ("disk-reserve-bytes", 1 << 20)];
 /// An audit log size from which the number was meant as bytes.
 const AUDIT_MEGABYTES_IMPLAUSIBLE: u64 = 1_000_000;
+/// The name of a retention may have this many typing errors.
+const RETENTION_TYPOS_MAX: usize = 2;
 
 impl Config {
     /// Returns the warnings from parsing that make `kelson check-config` fail.
@@ -97,6 +102,31 @@ fn correct_audit_filter(builder: &mut ConfigBuilder) {
     if let Some(term) = builder.config.audit_log.filter.impossible_term() {
         let mistake = format!("no request matches {term} in --audit-log-filter; correct the name");
         take_safe_value(builder, "audit-log-filter", &mistake);
+    }
+}
+
+/// Keeps all backups or audit logs if an ignored setting called `name` was meant as their retention,
+/// because the default could delete what the operator wants to keep. If `is_shared`, other programs
+/// use such names too, so only the exact name counts. All valid settings must have been applied.
+pub(in crate::config) fn check_ignored_retention(
+    builder: &mut ConfigBuilder,
+    name: &str,
+    is_shared: bool,
+    mistake: &str,
+) {
+    let Config { backup, audit_log, .. } = &builder.config;
+    let retentions = [
+        ("backup-retention", backup.dir.is_some() || !backup.url.is_empty()),
+        ("audit-log-maxbackup", audit_log.path.is_some()),
+    ];
+    let name = letters(name);
+    let name = name.strip_prefix("kelson").unwrap_or(&name);
+    for (flag, is_in_use) in retentions {
+        let expected = letters(flag);
+        let is_close = name.starts_with(&expected) || osa_distance(name, &expected) <= RETENTION_TYPOS_MAX;
+        if is_in_use && !builder.is_given(flag) && (name == expected || is_close && !is_shared) {
+            take_safe_value(builder, flag, &format!("{mistake}: set {flag}, or remove it"));
+        }
     }
 }
 

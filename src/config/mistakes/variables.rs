@@ -5,7 +5,8 @@ use std::ffi::OsString;
 
 use strsim::osa_distance;
 
-use super::protections::{ENCRYPTION, Protection, intended, is_enabling, letters};
+use super::protections::{ENCRYPTION, Protection, intended, is_enabling, letters, warn_empty};
+use super::values::check_ignored_retention;
 use crate::config::builder::ConfigBuilder;
 use crate::config::flag::Flag;
 use crate::config::flags;
@@ -73,8 +74,17 @@ impl Variable {
 /// Rejects variables that were meant to set something important. All settings must have been
 /// applied. With `has_file`, even correct variables are ignored.
 pub(in crate::config) fn check(builder: &mut ConfigBuilder, env: &[(OsString, OsString)], has_file: bool) {
+    for (name, _) in env.iter().filter(|(_, value)| value.is_empty() && !has_file) {
+        if let Some(flag) = flags::all().find(|flag| *name == *flag.env_var()) {
+            warn_empty(builder, flag.name, &flag.env_var());
+        }
+    }
     for variable in env.iter().filter_map(Variable::parse) {
         let is_known = flags::all().any(|flag| variable.sets(flag));
+        if has_file || !is_known {
+            let mistake = format!("the environment variable {} is ignored", excerpt(&variable.name));
+            check_ignored_retention(builder, &variable.setting, variable.is_shared, &mistake);
+        }
         match variable.protection() {
             Some((protection, flag)) if has_file && (!is_known || variable.sets(flag)) => {
                 let mistake = format!("{} is ignored with a configuration file", excerpt(&variable.name));

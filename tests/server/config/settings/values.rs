@@ -158,6 +158,50 @@ fn hidden_retention_deletes_nothing() {
 }
 
 #[test]
+fn misspelt_or_replaced_retention_deletes_nothing() {
+    let shell = Shell::new();
+    shell.write("f", "backup-dir: b");
+    let file = format!("--config-file={}/f", shell.0.path().display());
+    let with_variable = |flag: &str, name: &str| parse(&[flag.to_owned()], &[(name.into(), "90d".into())]);
+    for config in [
+        from_file("backup-dir: b\nbackup-retension: 90d"),
+        from_file("backup-dir: b\nbackup_retention_days: 90"),
+        with_variable("--backup-dir=b", "KELSON_BACKUP_RETENSION"),
+        with_variable("--backup-dir=b", "ETCD_BACKUP_RETENTION"),
+        with_variable(&file, "KELSON_BACKUP_RETENTION"),
+        parse(&[file.clone(), "--backup-retention=90d".into()], &[]),
+    ] {
+        assert!(config.backup.retention >= Duration::from_hours(90 * 24));
+        assert_eq!(config.unsafe_settings().len(), 1);
+    }
+    assert_eq!(from_file("audit-log: a\naudit-log-maxbackups: 50").audit_log.files, 0);
+    for config in [
+        from_file("backup-retension: 90d"),
+        from_file("backup-dir: b\nbackup-retention: 7d\nbackup-retension: 90d"),
+        with_variable("--backup-dir=b", "ETCD_BACKUP_RETENTION_DAYS"),
+    ] {
+        assert_eq!(config.backup.retention, Config::default().backup.retention);
+        assert!(config.unsafe_settings().is_empty());
+    }
+}
+
+#[test]
+fn empty_switch_warns_from_each_source() {
+    let shell = Shell::new();
+    shell.write("null", "encryption-key-file:");
+    shell.write("empty", "encryption-key-file: ''");
+    for line in [
+        "check-config --encryption-key-file=",
+        "KELSON_ENCRYPTION_KEY_FILE= check-config",
+        "check-config --config-file=null",
+        "check-config --config-file=empty",
+    ] {
+        assert!(shell.run(line).unwrap().contains("is empty, which leaves encryption off"), "{line}");
+    }
+    assert!(!shell.run("KELSON_ENCRYPTION_KMS= check-config --encryption-key-file=keys").unwrap().contains("empty"));
+}
+
+#[test]
 fn variables_that_would_only_tune_a_protection_are_accepted() {
     let shell = Shell::new();
     for name in [
