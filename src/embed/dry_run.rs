@@ -90,10 +90,10 @@ fn check_directories(config: &Config) -> io::Result<()> {
     if let Some(dir) = &config.data_dir {
         // An existing member needs to write only inside `member/`.
         let member = dir.join("member");
-        check_path("--data-dir", if member.exists() { &member } else { dir }, can_create_directory)?;
+        check_path("--data-dir", if member.exists() { &member } else { dir }, can_use_directory)?;
         // A member starts without this, but cannot flush.
         if member.exists() {
-            check_path("--data-dir", &data_dir::data_files_path(dir), can_create_directory)?;
+            check_path("--data-dir", &data_dir::data_files_path(dir), can_use_directory)?;
         }
     }
     for (flag, dir) in [
@@ -101,7 +101,7 @@ fn check_directories(config: &Config) -> io::Result<()> {
         ("--backup-dir", config.backup.dir.as_deref()),
         ("--backup-url", config.backup.url.strip_prefix("file://").map(Path::new)),
     ] {
-        dir.map_or(Ok(()), |dir| check_path(flag, dir, can_create_directory))?;
+        dir.map_or(Ok(()), |dir| check_path(flag, dir, can_use_directory))?;
     }
     Ok(())
 }
@@ -170,11 +170,20 @@ fn can_create_directory(path: &Path) -> Result<(), String> {
     has_access(existing, Access::WRITE_OK | Access::EXEC_OK)
 }
 
+/// A member also lists and syncs its directories.
+fn can_use_directory(path: &Path) -> Result<(), String> {
+    can_create_directory(path)?;
+    if path.exists() {
+        path.read_dir().map_err(|error| format!("{} is not readable: {error}", path.display()))?;
+    }
+    Ok(())
+}
+
 fn can_write_file(path: &Path) -> Result<(), String> {
     if path.is_dir() || path.as_os_str().as_encoded_bytes().ends_with(b"/") {
         return Err(NOT_A_FILE.into());
     }
-    if path.exists() {
+    if path.try_exists().map_err(|error| error.to_string())? {
         return has_access(path, Access::WRITE_OK);
     }
     // Opening a dangling link creates its target.

@@ -7,6 +7,7 @@ use super::{Purpose, SurveyOptions, survey, watermark_path};
 use crate::base::clock::Clock;
 use crate::bootstrap::{Error, etcd_lineage};
 use crate::config::Config;
+use crate::raft::guards::member_files::{HISTORY_FILE, MemberFiles, ORIGIN_FILE};
 use crate::storage::data_dir::DataDir;
 use crate::storage::encryption::key_provider::KeyProviders;
 use crate::storage::fs::{ReadOnlyDisk, RealDisk};
@@ -33,6 +34,9 @@ fn check_stopped(config: &Config, dir: &Path) -> Result<(), Error> {
     let data_dir = DataDir::open_without_locks(disk, dir, config.wal_dir.as_deref())?;
     let data_dir = data_dir.unlock(&config.encryption.for_reading())?;
     etcd_lineage::check(&data_dir)?;
+    for name in [HISTORY_FILE, ORIGIN_FILE] {
+        MemberFiles::new(&data_dir).read(name)?;
+    }
     let wal_options = WalOptions {
         must_exist: true,
         indexed_scan_min_bytes: Some(wal::INDEXED_SCAN_MIN_BYTES),

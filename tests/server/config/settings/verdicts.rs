@@ -30,6 +30,9 @@ async fn check_config_fails_where_a_start_does() {
         }
     }
     std::os::unix::fs::symlink("missing/file", root.join("dangling")).unwrap();
+    std::os::unix::fs::symlink("loop", root.join("loop")).unwrap();
+    shell.run("snapshot restore s.db --data-dir=bad-history").unwrap();
+    fs::create_dir(root.join("bad-history/member/history")).unwrap();
     fs::create_dir(root.join("blocked")).unwrap();
     shell.write("blocked/fixtures", "");
     let cases = [
@@ -38,7 +41,9 @@ async fn check_config_fails_where_a_start_does() {
         ("--data-dir=bad-wal --resync-from-peers", "bad-wal/member/log"),
         ("--data-dir=bad-state", "no intact state"),
         ("--encryption-kms=unix:///missing.sock", "missing.sock"),
+        ("--data-dir=bad-history", "member/history"),
         ("--audit-log=dangling", "--audit-log"),
+        ("--audit-log=loop", "--audit-log"),
         ("--data-dir=new --audit-log=new", "--audit-log"),
         ("--backup-url=bucket/prod", "not a valid URL"),
         ("--backup-url=gcs://b", "gcs://b"),
