@@ -85,6 +85,18 @@ async fn a_plan_is_not_applied_to_another_cluster_or_without_its_foreign_source(
 }
 
 #[tokio::test]
+async fn unreadable_plans_need_the_explicit_revision_and_cause_a_warning() {
+    let member = TestServer::start().await;
+    let shell = Shell::new(&member.endpoint);
+    write(&member, "/a=1 -/a").await;
+    fs::create_dir_all(shell.home.path().join(".local/state")).unwrap();
+    std::os::unix::fs::symlink("kelson", shell.home.path().join(".local/state/kelson")).unwrap();
+    shell.expect("undo --prefix / --to 2 --apply", 1, "pass --planned-at").await;
+    shell.expect("undo --prefix / --to 2 --planned-at 3 --apply", 0, "check --endpoints, --to and --from").await;
+    assert_eq!(contents(&member).await, "/a=1");
+}
+
+#[tokio::test]
 async fn a_finished_plan_restores_nothing() {
     let member = TestServer::start().await;
     let shell = Shell::new(&member.endpoint);

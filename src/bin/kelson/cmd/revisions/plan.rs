@@ -164,7 +164,11 @@ impl<'a> Plans<'a> {
         {
             return Ok(Some(own));
         }
-        let mut named = self.pending().unwrap_or_default();
+        if let Err(error) = self.list() {
+            warn(&format!("cannot list the plans: {error}; check --endpoints, --to and --from against the plan"));
+            return Ok(None);
+        }
+        let mut named = self.pending()?;
         named.retain(|(plan, _)| plan.planned_at == planned_at);
         let may_mean = |to: i64| match point {
             RestorePoint::Revision(revision) => revision == to,
@@ -185,7 +189,7 @@ impl<'a> Plans<'a> {
                 && planned_at.is_none_or(|revision| revision == plan.planned_at)
                 && plan.details.as_ref().is_some_and(|details| details.is_pending() && details.scope == *self.scope)
         };
-        let plans = self.list_starting_with(NAME_START).unwrap_or_default();
+        let plans = self.list_starting_with(NAME_START).map_err(unlisted)?;
         if plans.iter().any(|(name, plan)| !name.starts_with(&self.stem) && is_meant(plan)) {
             return Err(failure(
                 "this plan was made for another cluster: check --endpoints, or review this command first, without \
@@ -196,6 +200,7 @@ impl<'a> Plans<'a> {
     }
 
     /// Returns true if the pending plan with these revisions may have shown another cluster's values.
+    /// The selection of the plan has reported a directory that cannot be read.
     pub fn needs_source(&self, to: i64, planned_at: i64) -> bool {
         let pending = self.pending().unwrap_or_default();
         let newest = pending.iter().rfind(|(plan, _)| plan.to == to && plan.planned_at == planned_at);
@@ -221,7 +226,7 @@ impl<'a> Plans<'a> {
 
     /// Returns the recent unfinished plans that overlap this command's keys, oldest first.
     fn pending(&self) -> Result<Vec<(Plan, Details)>, ExitError> {
-        let all = self.list().map_err(|error| failure(format!("cannot list the plans: {error}; pass --planned-at")))?;
+        let all = self.list().map_err(unlisted)?;
         let mut pending: Vec<_> = all.into_iter().filter_map(|(_, plan)| Some((plan.clone(), plan.details?))).collect();
         pending.retain(|(_, details)| details.is_pending() && details.scope.overlaps(self.scope));
         pending.sort_by_key(|(_, details)| details.unix_millis);
@@ -300,6 +305,10 @@ fn check_relative(plan: Plan, to_millis: u64) -> Result<Option<Plan>, ExitError>
         Some(details) if age_millis(details.unix_millis) <= valid_millis => Ok(Some(plan)),
         _ => Err(outdated(&plan, "--to now means a later time")),
     }
+}
+
+fn unlisted(error: io::Error) -> ExitError {
+    failure(format!("cannot list the plans: {error}; pass --planned-at"))
 }
 
 fn outdated(plan: &Plan, reason: &str) -> ExitError {
