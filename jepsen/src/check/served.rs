@@ -2,6 +2,8 @@
 //! compared with a baseline from the same run, so a slow test machine does not cause false
 //! positives.
 
+use std::collections::BTreeSet;
+
 use super::finding::Finding;
 use crate::history::files::{Fault, Plan};
 use crate::history::op::{Op, Request};
@@ -51,7 +53,10 @@ pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
     for attack in faults.iter().filter(is_hostile) {
         let meanwhile = judged.iter().copied().filter(|op| meets(op, attack.start, attack.end));
         finding.checked += meanwhile.clone().count() as u64;
-        let Some(time) = percentile(meanwhile.clone()).or_else(|| shortest(meanwhile)) else { continue };
+        // A starved member responds to few requests, so the other members would hide it.
+        let members: BTreeSet<u32> = meanwhile.clone().map(|op| op.node).collect();
+        let by_member = members.iter().map(|&member| latency(meanwhile.clone().filter(move |op| op.node == member)));
+        let Some(time) = by_member.chain([latency(meanwhile.clone())]).flatten().max() else { continue };
         if time > ACCEPTABLE_LATENCY.max(SLOWDOWN_MAX * usual) {
             let [time, usual] = [time, usual].map(|time| time / MILLISECOND);
             let text =
@@ -60,6 +65,10 @@ pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
         }
     }
     finding
+}
+
+fn latency<'a>(ops: impl Iterator<Item = &'a Op> + Clone) -> Option<u64> {
+    percentile(ops.clone()).or_else(|| shortest(ops))
 }
 
 /// Returns the [`QUANTILE`] quantile of the latencies, or `None` if there are too few.
@@ -106,6 +115,15 @@ mod tests {
         let always: Vec<u64> = (100..200).collect();
         assert_eq!(judged(1100, "compact", &always), Judgement::Valid);
         assert_eq!(judged(1100, "pause", &[]), Judgement::Valid);
+    }
+
+    #[test]
+    fn fast_members_do_not_hide_a_starved_one() {
+        let attacked = 100 * SECOND;
+        let starved = requests(attacked, 6, 3000).map(|op| Op { node: 1, process: 2, ..op });
+        let ops: Vec<Op> = requests(0, 100, 10).chain(requests(attacked, 1000, 10)).chain(starved).collect();
+        let attack = Fault { name: "flood".into(), start: attacked, end: 200 * SECOND, ..Fault::default() };
+        assert_eq!(check(&ops, &[attack], &Plan::default()).judgement, Judgement::Invalid);
     }
 
     #[test]
