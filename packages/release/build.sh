@@ -18,6 +18,13 @@ x86_64) architectures=x86_64 ;;
 esac
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' "$root/Cargo.toml" | head -1)
 
+# The binary reports the commit, so it must not contain anything else.
+changes=$(git -C "$root" status --porcelain -- src proto build.rs Cargo.toml Cargo.lock rust-toolchain.toml .cargo jepsen)
+if [ -n "$changes" ]; then
+  printf 'error: commit or remove these changes before you build a release:\n%s\n' "$changes" >&2
+  exit 1
+fi
+
 tools=$root/target/release-tools
 if ! [ -x "$tools/bin/cargo-zigbuild" ]; then
   python3 -m venv "$tools"
