@@ -5,7 +5,7 @@ kind: Kustomization
 resources: [services.yaml, statefulset.yaml, disruption.yaml]
 images:
   - name: kelson
-    newTag: 0.2.0
+    newTag: 0.3.0
 labels:
   - pairs: {app.kubernetes.io/name: kelson}
     includeSelectors: true
