@@ -18,6 +18,7 @@ STORES = "tests/stores/run.sh s3 az"
 DEPLOY = "GUIDES_PYTHON=/usr/bin/python3 deploy/test"
 IMAGE = 'PACKAGES="$TOOLS/image-packages" packages/image/test.sh "$KELSON"'
 KUBEADM = 'PACKAGES="$TOOLS/image-packages" /usr/bin/python3 tests/kubeadm/run.py "$KELSON"'
+UPGRADE_LARGE = 'tests/upgrade_large.py "$(tests/build-release 59016ed)" "$KELSON"'
 QUICK_SCENARIOS = (
     "full-disk one-failed-sync all-syncs-fail one-failed-write read-only torn-tail truncated-segment flipped-bit "
     "rotten-snapshot second-process restore-killed leftovers added-at-once last-term odd-requests empty-hash"
@@ -318,6 +319,15 @@ SUITES = (
         "KELSON_FUZZ_SECONDS=300 cargo test --test fuzz member_directory -- --show-output",
         timeout_minutes=120,
         from_source=True,
+    ),
+    Suite(
+        "upgrade-large", "faults",
+        "A cluster of release 0.2.0 with 2 GB, encryption and continuous backups is upgraded one member at a time, "
+        "and rolled back, under writes. Its backups are restored after each. A second, small run adds compression.",
+        formats.UPGRADE_LARGE, (tools.release("59016ed"),),
+        # Encrypted members write the compressed formats, which 0.2.0 cannot read, only with this flag.
+        full=f"{UPGRADE_LARGE} && {UPGRADE_LARGE} --megabytes 100 --encryption-compress",
+        timeout_minutes=60,
     ),
     upgrade("a1a0f98", is_quick=False),
     upgrade("816d222", is_quick=False),

@@ -63,6 +63,14 @@ def upgrade(output: str) -> str | None:
     return f"all members agreed at {len(writes)} stages and kept {int(writes[-1]):,} acknowledged writes"
 
 
+def upgrade_large(output: str) -> str | None:
+    runs = re.findall(r"^passed with (\d+) MB and (\d+) acknowledged writes$", output, re.MULTILINE)
+    if not runs:
+        return None
+    megabytes, writes = max((int(megabytes), int(writes)) for megabytes, writes in runs)
+    return f"with {megabytes:,} MB, every member and the restored backups kept {writes:,} acknowledged writes"
+
+
 def siege(output: str) -> str | None:
     comparisons = re.findall(r"Slowest request, ms: kelson (\d+), etcd (\d+)", output)
     # Each server's table follows a line with its name.
@@ -148,6 +156,7 @@ KNOWN_BUGS = Format(
     inconclusive_exit_code=2,
 )
 UPGRADE = Format(upgrade)
+UPGRADE_LARGE = Format(upgrade_large, failure="FAIL: ")
 # An inconclusive siege also fails, because that verdict includes a server that never recovers.
 SIEGE = Format(siege, failure=r".*returned non-zero exit status 1\.|RuntimeError: \d+ elections|FAIL ")
 FAILED_TEST = r"test \S+ \.\.\. FAILED"
