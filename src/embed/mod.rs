@@ -53,6 +53,7 @@ use crate::proto::etcdserverpb as pb;
 use crate::raft::transport::{self, Dial, Io, Links};
 use crate::raft::{self, Node};
 use crate::state::{Command, Store};
+use crate::storage::data_dir::has_current_layout;
 use crate::storage::etcd_snapshot::SnapshotReader;
 use crate::storage::fs::{Disk, RealDisk};
 use crate::tls::{self, Transports};
@@ -246,6 +247,9 @@ impl Server {
             preflight::check(&mut config, needs_import, &clock)?;
         if is_first_start {
             listeners::check_available(&config)?;
+        } else if !needs_import && config.data_dir.as_ref().is_some_and(|dir| !has_current_layout(&RealDisk, dir)) {
+            // The earlier release refuses the directory once it has been upgraded.
+            listeners::check_ports(&config)?;
         }
         // Load the TLS files early to fail fast, because reading the data may be slow.
         let transports = Transports::open(&config, &clock)?;

@@ -567,6 +567,11 @@ pub(super) fn snapshot_path(data_dir: &Path) -> PathBuf {
     state_path(data_dir).join("snapshot")
 }
 
+/// Returns true if `data_dir` is known to have the layout version [`FORMAT`]. Takes no lock.
+pub fn has_current_layout(disk: &dyn Disk, data_dir: &Path) -> bool {
+    fs::read(disk, &data_dir.join(MEMBER).join(VERSION)).is_ok_and(|text| text == format!("{FORMAT}\n").as_bytes())
+}
+
 /// See [`DataDir::data_files_dir`].
 pub fn data_files_path(data_dir: &Path) -> PathBuf {
     state_path(data_dir).join("data")

@@ -65,6 +65,19 @@ async fn assert_data_files_are_served(release: &str, name: &str, flags: &[&str])
     fixture.assert_served(&["a"], flags).await;
 }
 
+#[tokio::test]
+async fn start_with_a_port_in_use_leaves_the_layout_of_the_release() {
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let flag = format!("--listen-metrics-urls=http://{}", taken.local_addr().unwrap());
+    for release in RELEASES {
+        let fixture = Fixture::unpack(release, "stopped");
+        let versions = || ["a/version", "a/member/version"].map(|name| fs::read(fixture.path(name)).ok());
+        let before = versions();
+        fixture.assert_refused(&[&flag], "in use").await;
+        assert_eq!(versions(), before);
+    }
+}
+
 async fn assert_each_release_is_served(name: &str, flags: &[&str]) {
     for release in BEFORE_59016ED {
         assert_each_source_is_served(release, name, flags).await;
