@@ -147,9 +147,11 @@ pub fn initial_members(config: &Config) -> BTreeMap<u64, MemberInfo> {
 }
 
 /// Returns the identity of a member of a new cluster. Fails if a peer reports that the member has
-/// already started: it has then lost its data and could vote twice in one term.
+/// already started: it has then lost its data and could vote twice in one term. Also fails if the
+/// member has been added again, because the cluster no longer accepts its initial ID.
 async fn bootstrap_new(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity, Error> {
     let identity = Identity::new(config.member_id(), config.cluster_id());
+    let own_urls: BTreeSet<String> = url_strings(&config.initial_advertise_peer_urls).into_iter().collect();
     let deadline = first_response_timeout(&**dial);
     let requests = other_peer_urls(config).map(|urls| fetch_members(dial.clone(), url_strings(urls), false, deadline));
     for response in futures_util::future::join_all(requests).await.into_iter().flatten() {
@@ -160,6 +162,15 @@ async fn bootstrap_new(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity
                  Check --data-dir. If the data is lost, remove the member (etcdctl member remove {:x}), add it \
                  again and start it with --initial-cluster-state=existing",
                 identity.member_id, identity.member_id
+            )));
+        }
+        if response.cluster_id == identity.cluster_id
+            && let JoinStatus::Added(id) = join_status(&response, &own_urls)
+            && id != identity.member_id
+        {
+            return Err(Error::Recovery(format!(
+                "member {id:x} has been added to a running cluster with this member's peer URLs: start it with \
+                 --initial-cluster-state=existing"
             )));
         }
     }

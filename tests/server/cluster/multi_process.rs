@@ -436,6 +436,10 @@ async fn member_that_lost_its_data_must_rejoin_with_new_id() {
     remove(&client, lost).await.unwrap();
     let added = add(&client, &members[2], false).await.unwrap().id;
     assert_ne!(added, lost);
+    // With its old flags, the member would store its removed ID, and could never join.
+    members[2].restart();
+    let (code, log) = members[2].wait_for_exit().await;
+    assert!(code == Some(1) && log.contains(&format!("member {added:x} has been added")), "{log}");
     let cluster = initial_cluster(&members);
     members[2].start(&cluster, "existing");
     wait_for_name(&client, added).await;
