@@ -73,3 +73,8 @@ pub fn stray_character(text: &str) -> Option<String> {
         Some(format!("leading or trailing white space (U+{:04X})", u32::from(space)))
     }
 }
+
+/// Reduces a name to its lowercase letters and digits.
+pub(super) fn letters(name: &str) -> String {
+    name.chars().filter(char::is_ascii_alphanumeric).map(|c| c.to_ascii_lowercase()).collect()
+}

@@ -9,6 +9,7 @@ use strsim::osa_distance;
 
 use super::values;
 use crate::config::builder::ConfigBuilder;
+use crate::config::text::letters;
 use crate::config::{AuditLog, Backup, flags};
 
 /// A feature that is off by default.
@@ -55,11 +56,6 @@ const AUDIT_LOG_MODE: &str = "auditlogmode";
 
 /// A name may differ from a switch by one edit for this many letters.
 const LETTERS_PER_TYPO: usize = 4;
-
-/// Reduces a name to its lowercase letters and digits.
-pub(super) fn letters(name: &str) -> String {
-    name.chars().filter(char::is_ascii_alphanumeric).map(|c| c.to_ascii_lowercase()).collect()
-}
 
 /// Returns false for a value that would leave a protection off under the right name too.
 pub(in crate::config) fn is_enabling(value: &str) -> bool {

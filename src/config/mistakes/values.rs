@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use strsim::osa_distance;
 
-use super::protections::letters;
 use crate::config::builder::ConfigBuilder;
 use crate::config::go_parse::parse_uint;
+use crate::config::text::letters;
 use crate::config::{Config, flags};
 
 /// The longest duration that a flag accepts, which is 292 years.

@@ -5,12 +5,12 @@ use std::ffi::OsString;
 
 use strsim::osa_distance;
 
-use super::protections::{ENCRYPTION, Protection, intended, is_enabling, letters, warn_empty};
+use super::protections::{ENCRYPTION, Protection, intended, is_enabling, warn_empty};
 use super::values::check_ignored_retention;
 use crate::config::builder::ConfigBuilder;
 use crate::config::flag::Flag;
 use crate::config::flags;
-use crate::config::text::{excerpt, stray_character};
+use crate::config::text::{excerpt, letters, stray_character};
 
 /// Returns true for the variables that Kubernetes injects for a Service such as `kelson-backup`.
 pub(in crate::config) fn is_service_link(name: &str, value: &str) -> bool {
