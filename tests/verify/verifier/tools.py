@@ -123,7 +123,9 @@ RELEASE_PACKAGES = Tool(
 
 
 def harness(program: str) -> Tool:
-    install = f"""cargo build --release --manifest-path jepsen/Cargo.toml -p jepsen -p sim --target-dir "$TARGET_DIR"
+    # Naming both packages gives their dependencies the same features, so that they are compiled once.
+    install = f"""cargo build --release --manifest-path jepsen/Cargo.toml -p jepsen -p sim --bin {program} \\
+            --target-dir "$TARGET_DIR"
         install -D "$TARGET_DIR/release/{program}" "$HARNESS/{program}" """
     return Tool(program, install=install, needs=(CARGO, CC))
 
