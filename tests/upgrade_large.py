@@ -353,7 +353,9 @@ class Cluster(upgrade.Cluster):
         self.wait_for_backups()
         snapshot = self.root / "before-upgrade.db"
         self.etcdctl(self.members[:1], "snapshot", "save", snapshot)
-        status = json.loads(run(self.programs["former"], "snapshot", "status", snapshot, "--write-out=json"))
+        output = run(self.programs["former"], "snapshot", "status", snapshot, "--write-out=json")
+        # With a large file, the output also has progress lines.
+        status = json.loads(output[output.index("{") : output.rindex("}") + 1])
         if status["totalSize"] < self.data_bytes:
             raise Failure(f"{snapshot} is too small: {status}")
         # This file is not encrypted, so it shows that the search for plaintext works.
