@@ -170,7 +170,7 @@ def wait_for_churn(store: Store, events: Observer) -> None:
     wait_for("a compaction and an expiry", lambda: is_compacted() and events.deletions > deletions)
 
 
-def scenario(planes: list[Plane], megabytes: int, hold_timeout: str) -> None:
+def scenario(planes: list[Plane], state_dir: str, megabytes: int, hold_timeout: str) -> None:
     host = planes[0]
     tls = Certificates(host)
     etcd = Store(host, tls, "etcd")
@@ -179,7 +179,7 @@ def scenario(planes: list[Plane], megabytes: int, hold_timeout: str) -> None:
     run(KELSON, "snapshot", "save", snapshot, f"--endpoints={etcd.urls[0]}", *tls.client_flags)
     kelson = Store(host, tls, "kelson", snapshot)
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    migrate = [KELSON, "migrate", f"--state-dir={host.path('state')}"]
+    migrate = [KELSON, "migrate", f"--state-dir={state_dir}"]
     flags = [f"--from={etcd.endpoints}", f"--to={kelson.endpoints}", f"--listen-addr={address}"]
     host.start("migrate", [*migrate, *flags, "--fence", "--user=root:secret", *tls.client_flags, *tls.server_flags()])
     wait_for("the proxy", lambda: urllib.request.urlopen(f"https://{address}/health", context=tls.context).read())
@@ -233,7 +233,8 @@ def main() -> None:
         planes = [Plane("switch", os.path.join(options.keep or scratch, name)) for name in ("a", "b")]
         for plane in planes:
             cleanup.callback(plane.stop_all)
-        scenario(planes, options.megabytes, options.hold_timeout)
+        # The state directory holds a Unix socket, for which the path of --keep may be too long.
+        scenario(planes, os.path.join(scratch, "state"), options.megabytes, options.hold_timeout)
 
 
 if __name__ == "__main__":
