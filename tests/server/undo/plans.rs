@@ -97,6 +97,20 @@ async fn unreadable_plans_need_the_explicit_revision_and_cause_a_warning() {
 }
 
 #[tokio::test]
+async fn a_corrupt_plan_is_reported_once() {
+    let member = TestServer::start().await;
+    let shell = Shell::new(&member.endpoint);
+    write(&member, "/a=1 -/a").await;
+    shell.expect("undo --prefix /a --to 2", 0, "Planned").await;
+    edit_plans(&shell, |plan| *plan = json!("corrupt"));
+    let mut command = shell.command(b"undo --prefix / --to 2 --planned-at 3 --apply");
+    let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(stderr.matches("ignoring the plan in").count(), 1, "{stderr}");
+    assert_eq!(contents(&member).await, "/a=1");
+}
+
+#[tokio::test]
 async fn a_finished_plan_restores_nothing() {
     let member = TestServer::start().await;
     let shell = Shell::new(&member.endpoint);

@@ -9,6 +9,7 @@
 //! {"to":4,"planned_at":9,"details":{"scope":{"prefix":[47],"namespace":null},"unix_millis":1,"is_finished":false}}
 //! ```
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::{env, fs};
@@ -16,6 +17,7 @@ use std::{env, fs};
 use kelson::internal::backup::catalog::RestorePoint;
 use kelson::internal::backup::timestamp;
 use kelson::internal::base::clock::Clock;
+use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
@@ -89,6 +91,8 @@ pub(super) struct Plans<'a> {
     is_relative: bool,
     etcd_bytes: Option<i64>,
     has_foreign_source: bool,
+    /// The unreadable files that have been reported. One command lists the plans several times.
+    reported: Mutex<BTreeSet<String>>,
 }
 
 impl<'a> Plans<'a> {
@@ -109,6 +113,7 @@ impl<'a> Plans<'a> {
             is_relative: to.trim_end().ends_with("ago"),
             etcd_bytes,
             has_foreign_source,
+            reported: Mutex::default(),
         }
     }
 
@@ -256,7 +261,11 @@ impl<'a> Plans<'a> {
             if name.starts_with(start) {
                 match read(&dir.join(&name)) {
                     Ok(plan) => plans.push((name, plan)),
-                    Err(error) => warn(&format!("ignoring the plan in {}: {error}", dir.join(name).display())),
+                    Err(error) => {
+                        if self.reported.lock().insert(name.clone()) {
+                            warn(&format!("ignoring the plan in {}: {error}", dir.join(name).display()));
+                        }
+                    }
                 }
             }
         }
