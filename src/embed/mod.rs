@@ -29,6 +29,7 @@ use std::time::Duration;
 
 use crate::api::faults::Faults;
 use crate::api::grpc::authn::Authenticator;
+use crate::api::middleware::audit;
 use crate::api::services::Services;
 use crate::autopilot;
 use crate::base::clock::Clock;
@@ -245,11 +246,15 @@ impl Server {
         };
         let preflight::Checked { is_first_start, needs_discovery, backups, tokens } =
             preflight::check(&mut config, needs_import, &clock)?;
+        let mut early_audit_file = None;
         if is_first_start {
             listeners::check_available(&config)?;
         } else if !needs_import && config.data_dir.as_ref().is_some_and(|dir| !has_current_layout(&RealDisk, dir)) {
-            // The earlier release refuses the directory once it has been upgraded.
+            // Recovery upgrades the directory, which the earlier release then refuses. So check
+            // everything that is opened only after recovery.
             listeners::check_ports(&config)?;
+            dry_run::check_listeners(&config)?;
+            early_audit_file = audit::open_early(&config.audit_log)?;
         }
         // Load the TLS files early to fail fast, because reading the data may be slow.
         let transports = Transports::open(&config, &clock)?;
@@ -399,6 +404,7 @@ impl Server {
         let (backup_status, disk_usage) = (tasks.backup_status.clone(), tasks.disk_usage.clone());
         let services =
             Arc::new(Services::new(&config, access, backup_status, disk_usage, &node, &lessor, raft.handle())?);
+        drop(early_audit_file);
         let mut server = Self {
             config: config.clone(),
             log: member_scope::MemberScope::current().log().cloned(),

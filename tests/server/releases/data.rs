@@ -66,15 +66,23 @@ async fn assert_data_files_are_served(release: &str, name: &str, flags: &[&str])
 }
 
 #[tokio::test]
-async fn start_with_a_port_in_use_leaves_the_layout_of_the_release() {
+async fn start_with_an_unusable_listener_or_audit_log_leaves_the_layout_of_the_release() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let flag = format!("--listen-metrics-urls=http://{}", taken.local_addr().unwrap());
+    let port_in_use = format!("--listen-metrics-urls=http://{}", taken.local_addr().unwrap());
+    let mistakes = [
+        (port_in_use.as_str(), "in use"),
+        ("--listen-client-http-urls=unix:///nonexistent/client.sock", "listen on /nonexistent/client.sock"),
+        ("--audit-log=/nonexistent/audit.log", "--audit-log /nonexistent/audit.log"),
+        ("--audit-log=a", "--audit-log a: "),
+    ];
     for release in RELEASES {
         let fixture = Fixture::unpack(release, "stopped");
         let versions = || ["a/version", "a/member/version"].map(|name| fs::read(fixture.path(name)).ok());
         let before = versions();
-        fixture.assert_refused(&[&flag], "in use").await;
-        assert_eq!(versions(), before);
+        for (flag, error) in mistakes {
+            fixture.assert_refused(&[flag], error).await;
+            assert_eq!(versions(), before, "{release}: {flag}");
+        }
     }
 }
 

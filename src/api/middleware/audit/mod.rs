@@ -17,7 +17,7 @@ mod writer;
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
-use std::fs::OpenOptions;
+use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt;
@@ -87,11 +87,7 @@ impl Audit {
         clock: &Clock,
     ) -> io::Result<Option<Arc<Self>>> {
         let Some(path) = &config.path else { return Ok(None) };
-        let out = open_output(path, config).map_err(|error| {
-            let text =
-                format!("--audit-log {}: {error}; specify a writable file, or - for standard output", path.display());
-            io::Error::new(error.kind(), text)
-        })?;
+        let out = open_output(path, config).map_err(|error| unusable_output(path, &error))?;
         let (entries, receiver) = sync_channel(QUEUED_ENTRIES_MAX);
         let (done_sender, writer_done) = sync_channel(1);
         let (filter, backlog) = (Arc::new(config.filter.clone()), Arc::<Backlog>::default());
@@ -192,14 +188,33 @@ impl Drop for Audit {
     }
 }
 
+/// Opens the audit log's file, if it has one, so that a start can fail early. The caller keeps the
+/// file until [`Audit::open`] returns, because the reader of a FIFO would otherwise see its end.
+///
+/// # Errors
+/// Fails if the file cannot be opened for writing.
+pub fn open_early(config: &AuditLog) -> io::Result<Option<File>> {
+    let path = config.path.as_deref().filter(|path| *path != Path::new("-"));
+    path.map(|path| open_file(path).map_err(|error| unusable_output(path, &error))).transpose()
+}
+
+fn unusable_output(path: &Path, error: &io::Error) -> io::Error {
+    let text = format!("--audit-log {}: {error}; specify a writable file, or - for standard output", path.display());
+    io::Error::new(error.kind(), text)
+}
+
+fn open_file(path: &Path) -> io::Result<File> {
+    // Mode 0600 because key and user names are sensitive; the operator can relax it. `O_NONBLOCK`
+    // makes opening a FIFO without a reader fail instead of hang.
+    let nonblocking = OFlags::NONBLOCK.bits().cast_signed();
+    OpenOptions::new().create(true).append(true).mode(0o600).custom_flags(nonblocking).open(path)
+}
+
 fn open_output(path: &Path, config: &AuditLog) -> io::Result<Box<dyn Write + Send>> {
     if path == Path::new("-") {
         return Ok(Box::new(io::stdout()));
     }
-    // Mode 0600 because key and user names are sensitive; the operator can relax it. `O_NONBLOCK`
-    // makes opening a FIFO without a reader fail instead of hang.
-    let nonblocking = OFlags::NONBLOCK.bits().cast_signed();
-    let file = OpenOptions::new().create(true).append(true).mode(0o600).custom_flags(nonblocking).open(path)?;
+    let file = open_file(path)?;
     if !file.metadata()?.is_file() {
         // A terminal or pipe is not rotated. Clear `O_NONBLOCK`, because the writer thread may
         // block.
