@@ -10,13 +10,14 @@
 use std::future::Future;
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::sync_channel;
 use std::task::Poll;
 use std::thread::JoinHandle;
 
 use futures_util::future::join_all;
 use futures_util::future::{BoxFuture, FutureExt};
 use hyper::rt::Executor;
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{oneshot, watch as channel};
 
 use super::scheduler::{ConnQueue, Scheduler};
@@ -116,10 +117,11 @@ impl RuntimeThread {
     /// # Errors
     /// Fails if the thread or the event queue cannot be created.
     pub fn start(name: &str) -> io::Result<Self> {
-        let runtime = Builder::new_current_thread().enable_all().build()?;
-        let handle = runtime.handle().clone();
         let (stop, stopped) = oneshot::channel::<()>();
+        // The thread comes first. If it cannot start, dropping a runtime in async code would panic.
+        let (runtime_sender, runtime_receiver) = sync_channel::<Runtime>(1);
         let thread = member_scope::spawn_thread(name, move || {
+            let Ok(runtime) = runtime_receiver.recv() else { return };
             runtime.block_on(async {
                 task::spawn(crate::base::blocking::keep_pool_thread());
                 // Stop on the signal, or when the sender is dropped.
@@ -128,6 +130,9 @@ impl RuntimeThread {
             // Do not wait for blocking tasks.
             runtime.shutdown_background();
         })?;
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let handle = runtime.handle().clone();
+        runtime_sender.send(runtime).expect("the thread waits for its runtime");
         Ok(Self { handle, stop: Some(stop), thread: Some(thread) })
     }
 
