@@ -1,13 +1,14 @@
 //! A start without its effects, for `kelson check-config`. It runs `preflight` and the read-only phase
 //! of recovery, and asks the file system whether each file and socket could be created.
 
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io;
 use std::net::SocketAddr;
-use std::os::unix::fs::FileTypeExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, absolute};
 
 use rustix::fs::{Access, access};
+use rustix::process::geteuid;
 
 use super::{Error, Server, listeners, preflight};
 use crate::base::clock::Clock;
@@ -22,6 +23,8 @@ use crate::tls::Transports;
 
 const NOT_A_FILE: &str = "expected a file, not a directory";
 const NOT_A_SOCKET: &str = "the file exists and is not a socket";
+/// The mode bit of a directory such as `/tmp`.
+const STICKY_BIT: u32 = 0o1000;
 
 impl Server {
     /// Fails where a start would, short of writing or using the network.
@@ -181,7 +184,7 @@ fn can_use_directory(path: &Path) -> Result<(), String> {
 }
 
 fn can_write_file(path: &Path) -> Result<(), String> {
-    if path.is_dir() || path.as_os_str().as_encoded_bytes().ends_with(b"/") {
+    if path.is_dir() || has_trailing_slash(path) {
         return Err(NOT_A_FILE.into());
     }
     if path.try_exists().map_err(|error| error.to_string())? {
@@ -200,10 +203,24 @@ fn can_connect(path: &Path) -> Result<(), String> {
 
 fn can_create_socket(path: &Path) -> Result<(), String> {
     os::net::path_address(path).map_err(|error| error.to_string())?;
-    if path.symlink_metadata().is_ok_and(|file| !file.file_type().is_socket()) {
-        return Err(NOT_A_SOCKET.into());
+    if has_trailing_slash(path) {
+        return Err(NOT_A_FILE.into());
+    }
+    if let Ok(existing) = path.symlink_metadata() {
+        if !existing.file_type().is_socket() {
+            return Err(NOT_A_SOCKET.into());
+        }
+        // Only root and the two owners may remove a file from a sticky directory.
+        let may_remove = |dir: &Metadata| [0, existing.uid(), dir.uid()].contains(&geteuid().as_raw());
+        if parent_of(path).metadata().is_ok_and(|dir| dir.mode() & STICKY_BIT != 0 && !may_remove(&dir)) {
+            return Err("the socket exists and belongs to another user".into());
+        }
     }
     can_create_entry(path)
+}
+
+fn has_trailing_slash(path: &Path) -> bool {
+    path.as_os_str().as_encoded_bytes().ends_with(b"/")
 }
 
 fn can_create_entry(path: &Path) -> Result<(), String> {

@@ -246,18 +246,20 @@ impl Server {
         };
         let preflight::Checked { is_first_start, needs_discovery, backups, tokens } =
             preflight::check(&mut config, needs_import, &clock)?;
-        let mut early_audit_file = None;
         if is_first_start {
             listeners::check_available(&config)?;
-        } else if !needs_import && config.data_dir.as_ref().is_some_and(|dir| !has_current_layout(&RealDisk, dir)) {
-            // Recovery upgrades the directory, which the earlier release then refuses. So check
-            // everything that is opened only after recovery.
+        }
+        // Load the TLS files early to fail fast, because reading the data may be slow.
+        let transports = Transports::open(&config, &clock)?;
+        let mut early_audit_file = None;
+        let has_old_layout = config.data_dir.as_ref().is_some_and(|dir| !has_current_layout(&RealDisk, dir));
+        if has_old_layout && !is_first_start && !needs_import {
+            // Recovery may convert the data, and catching up may flush it. The earlier release then
+            // refuses the directory, so check now what is opened only afterwards.
             listeners::check_ports(&config)?;
             dry_run::check_listeners(&config)?;
             early_audit_file = audit::open_early(&config.audit_log)?;
         }
-        // Load the TLS files early to fail fast, because reading the data may be slow.
-        let transports = Transports::open(&config, &clock)?;
         let certificates = ExpiryMonitor::new(tls::Inventory::new(&config, &transports, "--discovery-"), clock.clone());
         set_limit(config.memory_limit_bytes);
         if needs_import {
@@ -527,6 +529,9 @@ impl Server {
         }
         rejoin::free_last_quarantine(&config).await;
         self.listen_for_clients(&config, transports, metrics)?;
+        if let Some(data_dir) = &mut self.files.data_dir {
+            data_dir.finish_upgrade();
+        }
         self.publish(&config).await?;
         lifecycle_log::log_published(&config, identity);
         if !is_new {

@@ -72,6 +72,7 @@ async fn start_with_an_unusable_listener_or_audit_log_leaves_the_layout_of_the_r
     let mistakes = [
         (port_in_use.as_str(), "in use"),
         ("--listen-client-http-urls=unix:///nonexistent/client.sock", "listen on /nonexistent/client.sock"),
+        ("--listen-client-http-urls=unix:///tmp/client.sock/", "listen on /tmp/client.sock/"),
         ("--audit-log=/nonexistent/audit.log", "--audit-log /nonexistent/audit.log"),
         ("--audit-log=a", "--audit-log a: "),
     ];
@@ -83,6 +84,27 @@ async fn start_with_an_unusable_listener_or_audit_log_leaves_the_layout_of_the_r
             fixture.assert_refused(&[flag], error).await;
             assert_eq!(versions(), before, "{release}: {flag}");
         }
+    }
+}
+
+#[tokio::test]
+async fn start_that_fails_after_recovery_leaves_the_layout_and_manifest_of_release_59016ed() {
+    for name in ["stopped", "killed"] {
+        let fixture = Fixture::unpack("59016ed", name);
+        let files = ["a/version", "a/member/version", "a/member/state/data/MANIFEST"];
+        let contents = || files.map(|name| fs::read(fixture.path(name)).ok());
+        let before = contents();
+        let history = fixture.path("a/member/history");
+        let saved = fixture.path("history");
+        fs::rename(&history, &saved).unwrap();
+        fs::create_dir(&history).unwrap();
+        fixture.assert_refused(&[], "loaded state").await;
+        assert_eq!(contents(), before);
+
+        fs::remove_dir(&history).unwrap();
+        fs::rename(&saved, &history).unwrap();
+        fixture.assert_served(&["a"], &[]).await;
+        assert_eq!(fs::read_to_string(fixture.path("a/version")).unwrap(), "3\n");
     }
 }
 
