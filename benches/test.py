@@ -191,6 +191,12 @@ class Siege(unittest.TestCase):
         self.assertEqual(siege_report.parse(idle + lists), siege_report.Probe(40, 700, 3))
         self.assertRaises(RuntimeError, siege_report.parse, idle)
 
+    def test_a_server_that_an_attack_silences_is_as_slow_as_the_deadline(self):
+        silent = "jepsen: the server did not recover after an attack: Unavailable: http2 error\n"
+        attacked = "[  20 s] [ReadTxns, Lists] for 12s\n"
+        self.assertEqual(siege_report.parse(attacked + silent), siege_report.Probe(10_000, 10_000, 1))
+        self.assertRaises(RuntimeError, siege_report.parse, "[  10 s] [] for 12s\n" + silent)
+
     def test_latency_is_judged_against_etcd(self):
         cases = (({"kelson": 3000, "etcd": 4000}, 0), ({"kelson": 9, "etcd": 8}, 2), ({"kelson": 1}, 2))
         for latencies, failures in cases:

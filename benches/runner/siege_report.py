@@ -9,6 +9,11 @@ from .results import P99, Result
 SLOWEST = "Slowest request, ms"
 # Most attacks cost a few milliseconds, which is less than the noise. Only the worst one is judged.
 WORST_ATTACK = "Worst attack"
+# The harness gives up on a request after this time, and on a silent server after two minutes.
+DEADLINE_MS = 10_000
+NO_RECOVERY = "the server did not recover after an attack"
+# A progress line. Without one, the server may never have responded.
+ATTACK = re.compile(r"^\[ *\d+ s\] \[\w", re.MULTILINE)
 ROW = re.compile(
     r"^\| (?P<attack>[^|]+) \| \d+ → \d+ "
     r"\| [\d.]+ / (?P<put_p99>[\d.]+) / (?P<put_max>[\d.]+) "
@@ -28,6 +33,9 @@ class Probe:
 
 
 def parse(output: str) -> Probe:
+    """Returns the worst figures of all attacks. A server that stopped responding is as slow as the deadline."""
+    if NO_RECOVERY in output and ATTACK.search(output):
+        return Probe(p99_ms=DEADLINE_MS, slowest_ms=DEADLINE_MS, failed=1)
     rows = list(ROW.finditer(output))
     if all(row["attack"] == "none" for row in rows):
         raise RuntimeError("`jepsen siege` finished no attack")
