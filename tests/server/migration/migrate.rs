@@ -330,7 +330,7 @@ fn source_programs() -> Vec<PathBuf> {
 }
 
 /// A `kelson migrate` process that follows its source until it is dropped.
-struct Migration(Child);
+pub(super) struct Migration(Child);
 
 /// Bounds the wait for catch-up. The process logs a line every ten seconds, or every second while
 /// it is stuck.
@@ -345,7 +345,7 @@ impl Drop for Migration {
 
 impl Migration {
     /// Starts `kelson migrate` and waits until it has caught up.
-    fn start(args: &[&str]) -> Self {
+    pub(super) fn start(args: &[&str]) -> Self {
         let mut child = Command::new(KELSON).arg("migrate").args(args).stderr(Stdio::piped()).spawn().unwrap();
         let mut printed = BufReader::new(child.stderr.take().unwrap()).lines();
         let follower = Self(child);

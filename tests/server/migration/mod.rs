@@ -5,4 +5,5 @@ mod migrate;
 mod older_etcd;
 mod round_trip;
 mod snapshot_format;
+mod standby_member;
 mod users;

@@ -10,7 +10,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kelson::Config;
 use kelson::internal::backup::timestamp;
-use kelson::internal::offline::standby::{SourceProgress, Standby};
+use kelson::internal::offline::standby::{GivenFlags, SourceProgress, Standby};
 use kelson::internal::state::Store;
 use kelson::proto::mvccpb;
 
@@ -42,8 +42,8 @@ pub struct Directory {
 
 impl Directory {
     /// Opens or creates the directory of the member that `config` describes.
-    pub fn new(config: &Config, fencing: Fencing) -> Result<Self> {
-        let standby = Standby::open(config)?;
+    pub fn new(config: &Config, given: GivenFlags, fencing: Fencing) -> Result<Self> {
+        let standby = Standby::open(config, given)?;
         Ok(Self {
             needs_snapshot: standby.state().is_none(),
             standby,

@@ -30,7 +30,8 @@ With --listen-addr, the command also forwards clients' gRPC calls to the source.
 moves those clients to the target, or back, without a failed call.
 
 With --data-dir, the copy is the data directory of a new member. Progress is also written to
-DIR/standby.prom. If the source is lost, finish with --finish --without-source.
+DIR/standby.prom. If the source is lost, finish with --finish --without-source. The directory keeps
+the member's peer URLs and token until a later command gives other ones.
 
 Without a switch, end the migration by repeating the command with --finish --fence. That freezes the
 source, copies the remaining writes and compares hashes. --unfreeze lifts the freeze.

@@ -30,6 +30,7 @@ use std::path::Path;
 
 use kelson::Config;
 use kelson::internal::base::task;
+use kelson::internal::offline::standby::GivenFlags;
 use kelson::internal::state::auth::ROOT;
 
 use crate::args::{Command, CommandError, Matches};
@@ -180,7 +181,11 @@ async fn order_switch(matches: &Matches, name: &str) -> Result<String, CommandEr
 
 fn open_directory(matches: &Matches) -> Result<Directory, CommandError> {
     let config = crate::snapshot::config(matches).map_err(CommandError::Usage)?;
-    Ok(Directory::new(&config, fencing(matches))?)
+    let given = GivenFlags {
+        peer_urls: matches.value("initial-advertise-peer-urls").is_some(),
+        token: matches.value("initial-cluster-token").is_some(),
+    };
+    Ok(Directory::new(&config, given, fencing(matches))?)
 }
 
 fn replay_options(matches: &Matches) -> replay::Options {

@@ -6,6 +6,8 @@
 //! revisions and versions, and each revision is checked against the source. The directory holds an
 //! ordinary snapshot and WAL, so after a crash replication resumes at the end of the WAL.
 
+mod member_flags;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
@@ -14,6 +16,8 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use pb::request_op::Request;
 
+pub use self::member_flags::GivenFlags;
+use self::member_flags::MemberFlags;
 use crate::bootstrap::recover::{self, MemberStorage};
 use crate::bootstrap::restore::{self, LogSuffix, Source};
 use crate::bootstrap::{Error, identity};
@@ -75,12 +79,13 @@ struct State {
 }
 
 impl Standby {
-    /// Opens or creates the standby directory of the member that `config` describes. Blocks.
+    /// Opens or creates the standby directory of the member that `config` describes. If a `given`
+    /// flag differs from the recorded one, the whole state is rewritten. Blocks.
     ///
     /// # Errors
     /// Fails if the directory holds other data ([`restore::Error::NotEmpty`]) or a file cannot be
     /// read.
-    pub fn open(config: &Config) -> Result<Self, Error> {
+    pub fn open(config: &Config, given: GivenFlags) -> Result<Self, Error> {
         let Some(data_dir) = &config.data_dir else {
             return Err(recovery_error("no directory to migrate into; set --data-dir"));
         };
@@ -95,7 +100,11 @@ impl Standby {
         let mut dir =
             DataDir::open_for_restore(disk, data_dir, config.wal_dir.as_deref())?.unlock(&config.encryption)?;
         let state = if dir.is_new() { None } else { Some(State::open(config, &mut dir)?) };
-        let mut standby = Self { config: config.clone(), dir, state };
+        let recorded = MemberFlags::load_or_record(&dir, config, state.as_ref().map(|state| &state.applied_state))?;
+        let mut standby = Self { config: recorded.complete(config, given)?, dir, state };
+        if standby.state.is_some() && MemberFlags::of(&standby.config) != recorded {
+            standby.rewrite(0, |_| ())?;
+        }
         // Resume an interrupted snapshot installation from the local file, because the source may
         // be gone.
         if standby.state.is_none()
@@ -156,6 +165,8 @@ impl Standby {
         let (store, applied) = restore::read_file(&self.config, &from).map_err(recovery_error)?;
         fs::replace(&**self.dir.disk(), &self.dir.root().join(SOURCE_FILE), format!("{source:x}\n").as_bytes())?;
         self.dir.clear()?;
+        // Only now, so that the file never contradicts an installed state.
+        MemberFlags::of(&self.config).save(&self.dir)?;
         for active in store.alarms() {
             // The alarms concern the source's members and would reject the replicated writes.
             let action = pb::alarm_request::AlarmAction::Deactivate.into();
@@ -372,7 +383,8 @@ impl Standby {
         self.dir.finish_restore()?;
         // A member does not need these files. The snapshot remains only if its installation was
         // interrupted at the last step.
-        for leftover in [self.dir.root().join(SOURCE_FILE), self.progress_path(), self.snapshot_path()] {
+        let [source_path, flags_path] = [SOURCE_FILE, member_flags::FILE].map(|name| self.dir.root().join(name));
+        for leftover in [source_path, flags_path, self.progress_path(), self.snapshot_path()] {
             if self.dir.disk().exists(&leftover)? {
                 self.dir.disk().remove(&leftover)?;
             }
@@ -451,7 +463,7 @@ mod tests {
     fn large_event_batch_is_split_into_entries() {
         let dir = tempfile::tempdir().unwrap();
         let config = Config { data_dir: Some(dir.path().join("m")), ..Config::default() };
-        let mut standby = Standby::open(&config).unwrap();
+        let mut standby = Standby::open(&config, GivenFlags::default()).unwrap();
         let applied_state = AppliedState { log_id: Some(log_id(1, 7)), ..AppliedState::default() };
         let store = Store::new();
         let state = StateView { applied_state, meta: store.meta(), view: store.view() };
