@@ -5,7 +5,8 @@
 //! ```
 //!
 //! The format is that of the newest data file: 1 or 2. A release that cannot read a file therefore
-//! refuses the manifest, and does not mistake the file for a corrupt one.
+//! refuses the manifest, and does not mistake the file for a corrupt one. A replica's manifest has
+//! format 2 for the same reason.
 //!
 //! With a key, the file is wrapped as `storage::fs::encrypted` describes. It has a copy because no
 //! data file is usable without it.
@@ -15,6 +16,7 @@ use std::io;
 use bytes::Bytes;
 use prost::Message;
 
+use crate::state::Meta;
 use crate::storage::data_file::format::FORMAT;
 use crate::storage::data_file::{DataFiles, FileMeta, invalid, is_data_loss, with_path};
 use crate::storage::fs::{self, encrypted};
@@ -76,7 +78,8 @@ pub struct Copies {
 impl StoredManifest {
     /// Returns the format that a reader of the manifest and its files must know.
     pub fn format(&self) -> u32 {
-        if self.files.iter().all(|file| file.meta.format() == 1) { 1 } else { FORMAT }
+        let is_replica = || Meta::decode(&self.meta).is_ok_and(|meta| meta.is_replica);
+        if self.files.iter().any(|file| file.meta.format() > 1) || is_replica() { FORMAT } else { 1 }
     }
 
     /// Returns the unencrypted content of the file.
@@ -145,4 +148,22 @@ fn decode(dir: &DataFiles, bytes: Vec<u8>) -> io::Result<(StoredManifest, u64)> 
         cipher.map_or_else(missing, |cipher| cipher.unwrap_key(key)).map_err(io::Error::other)?;
     }
     Ok((StoredManifest::from_bytes(&encrypted::decode(cipher, bytes)?)?, key.map_or(0, |key| key.id)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::Store;
+
+    /// Release 0.2.0 would take the metadata of a replica for corruption, and replace the state.
+    #[test]
+    fn replica_has_format_2_without_any_file_of_that_format() {
+        for (is_replica, format) in [(false, 1), (true, 2)] {
+            let mut meta = Meta { is_replica, ..Store::new().meta() };
+            meta.format = meta.oldest_format();
+            let stored = StoredManifest { meta: meta.encode(), ..StoredManifest::default() };
+            assert_eq!(stored.format(), format);
+            assert_eq!(StoredManifest::from_bytes(&stored.to_bytes()).unwrap(), stored);
+        }
+    }
 }

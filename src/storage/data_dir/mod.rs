@@ -331,7 +331,7 @@ impl DataDir {
         match self.write_version(&self.paths.member) {
             Ok(()) => self.write_outer_version(),
             Err(error) => {
-                tracing::warn!(%error, "postponing the upgrade of the data directory layout to a later start");
+                tracing::warn!(%error, "cannot record the new layout of the data directory; the next start retries");
             }
         }
     }
