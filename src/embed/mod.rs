@@ -324,12 +324,14 @@ impl Server {
                     }
                     return Box::pin(rejoin::as_new_member(&config, self_heal::Cause::StateLost, error.into())).await;
                 }
+                metrics.disk.corruptions.inc();
                 open_for(recover::Purpose::Repair).await.map_err(io::Error::other)??
             }
             (Err(error), Some(dir)) if config.resync_from_peers && error.is_corruption() => {
                 if let Err(error) = resync::resync_all(&config, dir, error.to_string(), &dial, &transports).await {
                     return rejoin::after_open_error(&config, error).await;
                 }
+                metrics.disk.corruptions.inc();
                 open().await.map_err(io::Error::other)??
             }
             (Err(error), _) => return rejoin::after_open_error(&config, error).await,

@@ -112,7 +112,8 @@ impl Scrubber {
             };
             match crate::base::blocking::spawn(verify).await.map_err(std::io::Error::other).flatten() {
                 Ok(()) => {}
-                Err(error) if is_data_loss(&error) => self.report_corruption(&error.to_string()),
+                // The flusher counts the damaged data files, because reads find them too.
+                Err(error) if is_data_loss(&error) => log_corruption(&error.to_string()),
                 Err(error) => tracing::debug!(%error, "cannot scrub a data file"),
             }
             self.throttle(bytes).await;
@@ -125,7 +126,11 @@ impl Scrubber {
     }
 
     fn report_corruption(&self, detail: &str) {
-        self.storage.state.metrics.disk.scrub_corruptions.inc();
-        tracing::error!(detail, "scrub found a corrupt file; repairing it");
+        self.storage.state.metrics.disk.corruptions.inc();
+        log_corruption(detail);
     }
+}
+
+fn log_corruption(detail: &str) {
+    tracing::error!(detail, "scrub found a corrupt file; repairing it");
 }

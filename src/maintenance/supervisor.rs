@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -68,6 +69,7 @@ pub async fn watch_files(node: Arc<Node>) -> Infallible {
             Ok(next) => next_entry = next,
             Err(Corruption { error, purge_index: Some(index) }) => {
                 tracing::error!(%error, "replacing a corrupt WAL segment with a snapshot");
+                node.storage().state.metrics.disk.corruptions.inc();
                 node.storage().corrupt_wal_index.fetch_max(index, Ordering::AcqRel);
             }
             Err(Corruption { error, purge_index: None }) => {
@@ -94,7 +96,7 @@ fn check_data_files(storage: &Storage, previous: &FileStamps) -> FileStamps {
         has_changed
     };
     if manifest::NAMES.map(|name| has_changed(dir.path().join(name), true)).contains(&true)
-        && let Err(error) = storage.snapshots.verify_manifest().and_then(|_| storage.snapshots.find_missing_files(&[]))
+        && let Err(error) = check_manifest(storage)
     {
         tracing::warn!(%error, "cannot verify the manifest");
     }
@@ -105,6 +107,14 @@ fn check_data_files(storage: &Storage, previous: &FileStamps) -> FileStamps {
         }
     }
     stamps
+}
+
+fn check_manifest(storage: &Storage) -> io::Result<()> {
+    if !storage.snapshots.verify_manifest()? {
+        tracing::error!("a copy of the manifest is corrupt or missing; writing it again");
+        storage.state.metrics.disk.corruptions.inc();
+    }
+    storage.snapshots.find_missing_files(&[])
 }
 
 /// Rejects further writes and saves a snapshot if there is no other member. Memory then holds the

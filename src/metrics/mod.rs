@@ -176,7 +176,7 @@ pub struct Disk {
     pub snap_save_marshalling_seconds: Histogram,
     pub snapshot_failures: IntCounter,
     pub scrubbed_bytes: IntCounter,
-    pub scrub_corruptions: IntCounter,
+    pub corruptions: IntCounter,
     pub checkpoint_failures: IntGauge,
     pub hung: IntGauge,
     pub free_bytes: IntGaugeVec,
@@ -411,7 +411,7 @@ impl Server {
                 .counter("etcd_server_slow_apply_total", "Applies that took longer than --warning-apply-duration."),
             snapshot_apply_in_progress: registrar.gauge(
                 "etcd_server_snapshot_apply_in_progress_total",
-                "1 while a snapshot is being installed, otherwise 0.",
+                "1 while a state transfer is being installed, otherwise 0.",
             ),
             quota_backend_bytes: registrar
                 .gauge("etcd_server_quota_backend_bytes", "Storage quota in bytes; -1 if disabled."),
@@ -568,23 +568,27 @@ impl Disk {
             ),
             snap_db_fsync_seconds: latency(
                 "etcd_snap_db_fsync_duration_seconds",
-                "Always 0: a snapshot is synced as it is received.",
+                "Always 0: a state transfer is synced as it is received.",
             ),
             snap_db_save_seconds: registrar.histogram(
                 "etcd_snap_db_save_total_duration_seconds",
-                "Always 0: a snapshot is saved as it is received.",
+                "Always 0: a state transfer is saved as it is received.",
                 Buckets(0.1, 2.0, 10),
             ),
-            snap_save_seconds: latency("etcd_debugging_snap_save_total_duration_seconds", "Time to save a snapshot."),
+            snap_save_seconds: latency(
+                "etcd_debugging_snap_save_total_duration_seconds",
+                "Time to save a Raft snapshot.",
+            ),
             snap_save_marshalling_seconds: latency(
                 "etcd_debugging_snap_save_marshalling_duration_seconds",
-                "Always 0: a snapshot is encoded while it is written.",
+                "Always 0: a Raft snapshot is encoded while it is written.",
             ),
             snapshot_failures: registrar
                 .counter("kelson_snapshot_failures_total", "Failed attempts to write a data file or the manifest."),
             scrubbed_bytes: registrar
                 .counter("kelson_scrubbed_bytes_total", "Bytes of WAL and data files verified by the scrubber."),
-            scrub_corruptions: registrar.counter("kelson_scrub_damage_total", "Corruptions found by the scrubber."),
+            corruptions: registrar
+                .counter("kelson_scrub_damage_total", "Corruptions found in the WAL, the manifest or a data file."),
             wal_bytes: registrar
                 .gauge("kelson_disk_log_bytes", "Disk space used by the WAL, including preallocated segments."),
             snapshot_bytes: registrar
@@ -649,7 +653,7 @@ impl Backup {
             ),
             snapshot_time: registrar.gauge(
                 "kelson_backup_snapshot_timestamp_seconds",
-                "Unix time of the last successful backup snapshot; 0 unless this member is the leader.",
+                "Unix time of the last successful base backup; 0 unless this member is the leader.",
             ),
             backed_up_time: registrar.gauge(
                 "kelson_backup_kept_timestamp_seconds",

@@ -76,6 +76,7 @@ impl Worker {
                 self.context.live.metrics.disk.defrag_inflight.set(1);
             }
             let timeout = if is_healthy { self.round(commits) } else { POLL_INTERVAL };
+            self.context.live.metrics.disk.corruptions.inc_by(shared.snapshots.dir().take_damage_count());
             shared.snapshots.dir().remove_unused();
             self.context.live.metrics.disk.defrag_inflight.set((!self.defragmentations.is_empty()).into());
             let notified = {

@@ -584,9 +584,8 @@ async fn corrupt_snapshot_is_detected_and_rewritten() {
             _ => disk.remove(&first.path()).unwrap(),
         }
         Scrubber::new(member.storage().clone()).scrub().await;
-        // The supervisor may notice a missing file before the scrubber does.
-        assert!((corruptions.min(2)..=corruptions).contains(&member.meter().metrics.disk.scrub_corruptions.get()));
         wait_until("the file is rewritten", || file().verify().is_ok() && !snapshots.needs_rewrite()).await;
+        wait_until("it is counted once", || member.meter().metrics.disk.corruptions.get() == corruptions).await;
         assert!(snapshots.verify_manifest().unwrap());
     }
     member.shutdown().await;
@@ -604,7 +603,7 @@ async fn purge_corrupt_entries(corrupt: impl FnOnce(&SimDisk)) -> u64 {
     }
     corrupt(&disk);
     Scrubber::new(member.storage().clone()).scrub().await;
-    let corruptions = member.meter().metrics.disk.scrub_corruptions.get();
+    let corruptions = member.meter().metrics.disk.corruptions.get();
     let corrupt_index = member.replica.storage.corrupt_wal_index.load(Ordering::Acquire);
     assert!(corrupt_index > 0);
     wait_until("the corrupt entry is purged", || member.storage().wal.state().first_index > corrupt_index).await;

@@ -122,6 +122,8 @@ pub struct DataFiles {
     /// The data key and size of each file that has been opened or created, until it is deleted.
     keys: Mutex<BTreeMap<u64, (u64, u64)>>,
     corruption: OnceLock<String>,
+    /// The files marked as damaged since [`DataFiles::take_damage_count`].
+    damage_count: AtomicU64,
     /// The source of the records that are corrupt here, in a running member.
     peers: Mutex<Option<Arc<dyn RecordPeers>>>,
     /// True if reads bypass the page cache.
@@ -140,6 +142,11 @@ impl DataFiles {
         files.parent = files.current_parent()?;
         files.list()?.iter().filter_map(|name| number_of(name)).for_each(|number| files.reserve_number(number));
         Ok(Arc::new(files))
+    }
+
+    /// Returns the number of files that were marked as damaged since the last call.
+    pub fn take_damage_count(&self) -> u64 {
+        self.damage_count.swap(0, Ordering::Relaxed)
     }
 
     /// Creates an empty directory in memory.
@@ -211,6 +218,7 @@ impl DataFiles {
             blocks: Mutex::new(Cache::new(block_cache_bytes())),
             dictionaries: Mutex::new(Cache::new(memory_budget::DICTIONARIES.bytes())),
             decoded_bytes: AtomicU64::new(0),
+            damage_count: AtomicU64::new(0),
             handles: Mutex::new(Cache::new(open_files_max(files_max).min(OPEN_FILES_MAX.get()))),
             unused: Mutex::default(),
             transfer_pace: TransferPace::default(),

@@ -263,14 +263,21 @@ impl DataFile {
     /// Records that the file is missing or corrupt. The flusher then rewrites it, with the peers'
     /// copies of the live records that are affected.
     pub fn mark_damaged(&self) {
-        self.is_damaged.store(true, Ordering::Release);
+        self.set_damaged();
     }
 
     /// Marks the file as damaged because a read failed with `error`, and logs that once.
     pub fn report_damage(&self, error: &io::Error) {
-        if !self.is_damaged.swap(true, Ordering::AcqRel) {
+        if self.set_damaged() {
             tracing::error!(%error, "a read found a corrupt data file");
         }
+    }
+
+    /// Returns true if the file was not yet marked.
+    fn set_damaged(&self) -> bool {
+        let is_new = !self.is_damaged.swap(true, Ordering::AcqRel);
+        self.dir().damage_count.fetch_add(is_new.into(), Ordering::Relaxed);
+        is_new
     }
 
     /// Records that merging the file with its neighbours would take more space.

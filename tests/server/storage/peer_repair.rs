@@ -14,6 +14,7 @@ use test_support::wait::until;
 use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
 use crate::helpers::grpc::{put_op, unconditional_txn};
+use crate::operations::status_page::http_get;
 
 const SNAPSHOT: &str = "replaced the corrupt state with a snapshot from a peer";
 const FILES: usize = 3;
@@ -83,12 +84,17 @@ fn corrupt(member: &Member, file: usize) -> PathBuf {
     path
 }
 
-/// Checks that the member serves every value, and replaces `path` without a snapshot.
+/// Checks that the member serves every value, replaces `path` without a snapshot, and counts it.
 async fn assert_repairs(member: &mut Member, path: &Path) {
     assert_intact(member).await;
     until("the damaged file is deleted", async || !path.exists()).await;
     let log = member.log();
     assert!(!log.contains(SNAPSHOT) && !log.contains("starting without unusable files"), "{log}");
+    until("the corruption is counted", async || {
+        let (_, metrics) = http_get(&member.client_url, "/metrics").await;
+        metrics.lines().find_map(|line| line.strip_prefix("kelson_scrub_damage_total ")).unwrap() != "0"
+    })
+    .await;
 }
 
 async fn assert_intact(member: &mut Member) {
