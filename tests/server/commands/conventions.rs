@@ -199,4 +199,12 @@ async fn verify_reports_different_hashes_and_rejected_requests() {
     }
     let (code, _, error) = run(&format!("{verify} --user guest:p --dial-timeout=1m --command-timeout=1m"));
     assert!(code == 1 && error.contains("permission denied"), "{error}");
+
+    // A flag takes precedence over etcdctl's variable.
+    for (variable, flags) in [("root:p", &[][..]), ("guest:p", &["--user=root:p"])] {
+        let mut command = Command::new(KELSON);
+        command.env_clear().envs([("ETCDCTL_USER", variable), ("ETCDCTL_DIAL_TIMEOUT", "1m")]);
+        let output = command.args(["verify", "--endpoints", &format!("{first},{first}")]).args(flags).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
 }

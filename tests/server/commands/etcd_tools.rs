@@ -81,6 +81,22 @@ fn bash_completes_commands_and_flags() {
 }
 
 #[tokio::test]
+async fn cluster_flag_warns_of_a_member_that_has_not_started() {
+    let member = Member::temporary(KELSON, "m").with_flags(&["--strict-reconfig-check=false"]).started().await;
+    let ctl = |args: &[&str]| {
+        let mut command = Command::new(KELSON);
+        command.args(["ctl", "--command-timeout=1m", "--endpoints", &member.client_url]);
+        let output = command.args(args).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stderr).unwrap()
+    };
+    let health = ["endpoint", "health", "--cluster"];
+    assert!(!ctl(&health).contains("warning"));
+    ctl(&["member", "add", "new", "--learner", "--peer-urls", &test_support::port::free_url()]);
+    assert!(ctl(&health).contains("has not started, so --cluster omits it"));
+}
+
+#[tokio::test]
 async fn watch_resumes_after_member_restart() {
     let directory = tempfile::tempdir().unwrap();
     let mut member = Member::new(KELSON, directory.path(), "m");

@@ -23,7 +23,9 @@ pub const COMMAND: Command = Command {
     long: "Verifies all checksums in the data directory of a stopped member, or compares the hashes of running
 members. Works with both kelson and etcd. Exits with status 1 if a check fails or the member would
 refuse to start. Nothing is written to the directory; temporary files are created
-in $TMPDIR.",
+in $TMPDIR.
+
+The TLS and authentication flags are those of etcdctl, and default to its environment variables.",
     example: "  kelson verify /var/lib/kelson
   kelson verify --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379",
     flags: &[ENDPOINTS, WAL_DIR, WRITE_OUT, KEY_FILE, KMS],
@@ -76,7 +78,10 @@ fn verify_dir(matches: &Matches) -> Result<Report, CommandError> {
 }
 
 fn verify_members(matches: &Matches, endpoints: &str) -> Result<Report, CommandError> {
-    let sources = Source::for_endpoints(matches, endpoints).map_err(CommandError::Usage)?;
+    let mut omitted = session::FLAGS_WITHOUT_ENDPOINTS.to_vec();
+    omitted.retain(|flag| !matches.is_given(flag.name));
+    let matches = matches.with_environment("ETCDCTL_", &omitted, std::env::vars_os()).map_err(CommandError::Usage)?;
+    let sources = Source::for_endpoints(&matches, endpoints).map_err(CommandError::Usage)?;
     if sources.len() < 2 {
         return Err(CommandError::usage("--endpoints must list at least two members to compare"));
     }

@@ -215,6 +215,9 @@ impl Settings {
         let members = client.members(true).await.map_err(|error| {
             ExitError::error(format!("failed to fetch endpoints from etcd cluster member list: {error}"))
         })?;
+        for member in members.members.iter().filter(|member| member.client_ur_ls.is_empty()) {
+            eprintln!("warning: member {:x} has not started, so --cluster omits it", member.id);
+        }
         Ok(members.members.into_iter().flat_map(|member| member.client_ur_ls).collect())
     }
 }
