@@ -11,7 +11,7 @@ groups:
         for: 3m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} is without {{ $value }} of its members: writes have stopped, or stop with the next"
+          summary: "{{ $labels.job }} has lost {{ $value }} of its members: writes have stopped, or will stop at the next failure"
           description: Writes stop without more than half of the members. Start the missing ones, or replace those whose disks are lost.
           runbook: docs/src/run/alerts.md#kelsonquorumatrisk
 
@@ -29,7 +29,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} knows no leader"
+          summary: "{{ $labels.instance }} has no leader"
           description: It takes no writes. More than half of the members must run, and reach each other's peer URLs.
           runbook: docs/src/run/alerts.md#kelsonnoleader
 
@@ -66,7 +66,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has used {{ $value | humanizePercentage }} of its quota"
-          description: Writes are refused once it is full. Compact, delete (/debug/prefixes lists the largest prefixes), or raise --quota-backend-bytes.
+          description: Writes are rejected once it is full. Compact, delete (/debug/prefixes lists the largest prefixes), or raise --quota-backend-bytes.
           runbook: docs/src/run/alerts.md#kelsonquotanearlyused
 
       - alert: KelsonDiskNearlyFull
@@ -91,7 +91,7 @@ groups:
         expr: increase(kelson_scrub_damage_total[1h]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has found damaged data on its disk"
+          summary: "{{ $labels.instance }} has found corrupt data on its disk"
           description: A member of a cluster repairs itself from its peers. A single member may need a backup. Check the disk.
           runbook: docs/src/run/alerts.md#kelsondamageddata
 

@@ -15,7 +15,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: etcd}
             exp_annotations:
-              summary: "etcd is without 1 of its members: writes have stopped, or stop with the next"
+              summary: "etcd has lost 1 of its members: writes have stopped, or will stop at the next failure"
               description: Writes stop without more than half of the members. Start the missing ones, or replace those whose disks are lost.
               runbook: docs/src/run/alerts.md#kelsonquorumatrisk
       - eval_time: 15m
@@ -51,7 +51,7 @@ tests:
           - exp_labels: {severity: critical, instance: a}
             exp_annotations:
               summary: a has used 145% of its quota
-              description: Writes are refused once it is full. Compact, delete (/debug/prefixes lists the largest prefixes), or raise --quota-backend-bytes.
+              description: Writes are rejected once it is full. Compact, delete (/debug/prefixes lists the largest prefixes), or raise --quota-backend-bytes.
               runbook: docs/src/run/alerts.md#kelsonquotanearlyused
 
   - name: a disk fills up, and its member raises an alarm that every member reports

@@ -46,7 +46,7 @@ const MEMBER: &[Flag] = &[
         "snapshot-count",
         "10000",
         Kind::U64(|b| &mut b.config.snapshot_count),
-        "Number of applied Raft entries between snapshots.",
+        "Number of applied Raft entries after which a Raft snapshot is taken, if they also take 64 MiB.",
     ),
     Flag::new(
         "heartbeat-interval",
@@ -92,10 +92,10 @@ const MEMBER: &[Flag] = &[
         "max-snapshots",
         "5",
         Kind::Custom(ConfigBuilder::set_max_snapshots),
-        "Number of snapshot files to keep. Deprecated, as in etcd; kelson's data files are its only snapshot.",
+        "Number of Raft snapshots to keep. Deprecated, as in etcd; kelson keeps one, which consists of its data files.",
     ),
     Flag::new("max-wals", "5", Kind::Unused(Syntax::Uint), "Number of WAL files to keep.")
-        .ignored("WAL files are kept as long as a snapshot or a follower needs them"),
+        .ignored("WAL files are kept as long as recovery or a follower needs them"),
     Flag::new("memory-mlock", "false", Kind::Unused(Syntax::Bool), "Lock the process's pages in memory.")
         .ignored("kelson does not lock memory; disable swap instead"),
     Flag::new(
@@ -698,8 +698,8 @@ const FEATURES: &[Flag] = &[
         "snapshot-catchup-entries",
         "5000",
         Kind::U64(|b| &mut b.config.snapshot_catchup_entries),
-        "Number of Raft entries retained after a snapshot so that slow followers can catch up. A single member \
-         without backups retains at most 2 MiB.",
+        "Number of Raft entries retained after a Raft snapshot so that slow followers can catch up. A single \
+         member without backups retains at most 2 MiB.",
     ),
 ];
 
@@ -772,9 +772,9 @@ const EXTENSIONS: &[Flag] = &[
         "snapshot-log-bytes",
         "0",
         Kind::Custom(ConfigBuilder::set_snapshot_log_bytes),
-        "Bytes of Raft log between snapshots, and retained after a snapshot. With 0, the WAL is purged after each \
-         flush (about 16 MiB), and retained for lagging followers up to the size of the data files, but at least \
-         64 MiB.",
+        "Bytes of Raft log between Raft snapshots, and retained after one. With 0, the WAL is purged after each \
+         flush that covers 8 MiB of it, and retained for lagging followers up to the size of the data files, but at \
+         least 64 MiB.",
     ),
     Flag::extension(
         "enable-ui",
