@@ -21,7 +21,7 @@ use self::member_flags::MemberFlags;
 use crate::bootstrap::recover::{self, MemberStorage};
 use crate::bootstrap::restore::{self, LogSuffix, Source};
 use crate::bootstrap::{Error, identity};
-use crate::config::Config;
+use crate::config::{Config, Url};
 use crate::persist::applied_state::AppliedState;
 use crate::persist::flush::spill;
 use crate::persist::raft_types::{Entry, Payload, Proposal, log_id};
@@ -102,9 +102,7 @@ impl Standby {
         let state = if dir.is_new() { None } else { Some(State::open(config, &mut dir)?) };
         let recorded = MemberFlags::load_or_record(&dir, config, state.as_ref().map(|state| &state.applied_state))?;
         let mut standby = Self { config: recorded.complete(config, given)?, dir, state };
-        if standby.state.is_some() && MemberFlags::of(&standby.config) != recorded {
-            standby.rewrite(0, |_| ())?;
-        }
+        standby.apply_flags(&recorded, given)?;
         // Resume an interrupted snapshot installation from the local file, because the source may
         // be gone.
         if standby.state.is_none()
@@ -114,6 +112,22 @@ impl Standby {
             standby.install_snapshot(source)?;
         }
         Ok(standby)
+    }
+
+    /// Gives the directory the member of `self.config`, in place of the `recorded` one.
+    fn apply_flags(&mut self, recorded: &MemberFlags, given: GivenFlags) -> Result<(), Error> {
+        let flags = MemberFlags::of(&self.config);
+        if self.state.is_none() {
+            return flags.save(&self.dir);
+        }
+        // The token of an earlier release's directory is unknown, but its member ID depends on it.
+        let has_other_id = identity::load_ids(&self.dir)?.is_some_and(|(id, _)| id != self.config.member_id());
+        if flags != *recorded || given.token && has_other_id { self.rewrite(0, |_| ()) } else { Ok(()) }
+    }
+
+    /// Returns the peer URLs of the future member.
+    pub fn peer_urls(&self) -> &[Url] {
+        &self.config.initial_advertise_peer_urls
     }
 
     /// Returns the path at which [`Standby::install_snapshot`] expects the snapshot.
@@ -381,10 +395,10 @@ impl Standby {
         self.commit()?;
         let revision = self.state.take().ok_or_else(|| recovery_error("there is no snapshot yet"))?.store.revision();
         self.dir.finish_restore()?;
-        // A member does not need these files. The snapshot remains only if its installation was
-        // interrupted at the last step.
+        // A member does not need these files. A snapshot remains only after an interruption.
         let [source_path, flags_path] = [SOURCE_FILE, member_flags::FILE].map(|name| self.dir.root().join(name));
-        for leftover in [source_path, flags_path, self.progress_path(), self.snapshot_path()] {
+        let partial_path = self.snapshot_path().with_added_extension("tmp");
+        for leftover in [source_path, flags_path, self.progress_path(), self.snapshot_path(), partial_path] {
             if self.dir.disk().exists(&leftover)? {
                 self.dir.disk().remove(&leftover)?;
             }

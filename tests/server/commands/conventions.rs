@@ -201,9 +201,10 @@ async fn verify_reports_different_hashes_and_rejected_requests() {
     assert!(code == 1 && error.contains("permission denied"), "{error}");
 
     // A flag takes precedence over etcdctl's variable.
-    for (variable, flags) in [("root:p", &[][..]), ("guest:p", &["--user=root:p"])] {
+    for (user, password, flags) in [("root", "p", &[][..]), ("guest", "other", &["--user=root:p"])] {
         let mut command = Command::new(KELSON);
-        command.env_clear().envs([("ETCDCTL_USER", variable), ("ETCDCTL_DIAL_TIMEOUT", "1m")]);
+        command.env_clear().env("ETCDCTL_DIAL_TIMEOUT", "1m");
+        command.envs([("ETCDCTL_USER", user), ("ETCDCTL_PASSWORD", password)]);
         let output = command.args(["verify", "--endpoints", &format!("{first},{first}")]).args(flags).output().unwrap();
         assert!(output.status.success(), "{output:?}");
     }

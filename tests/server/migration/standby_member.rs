@@ -6,7 +6,7 @@ use std::path::Path;
 use kelson::config::{Url, ids};
 use kelson::proto::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
-use test_support::command::stdout_of;
+use test_support::command::{run, stdout_of};
 use test_support::member::Member;
 use test_support::port::free_url;
 use test_support::scratch::Scratch;
@@ -27,8 +27,8 @@ async fn follow(scratch: &Scratch, flags: &[&str]) -> (Member, String) {
     (source, dir)
 }
 
-fn finish(dir: &str, flags: &[&str]) {
-    stdout_of(KELSON, &[&["migrate", "--data-dir", dir, "--finish"], flags].concat());
+fn finish(dir: &str, flags: &[&str]) -> String {
+    stdout_of(KELSON, &[&["migrate", "--data-dir", dir, "--finish"], flags].concat())
 }
 
 async fn assert_member(dir: &str, peer_url: &str, token: &str) {
@@ -46,7 +46,8 @@ async fn finishing_without_the_source_keeps_the_recorded_flags() {
     let scratch = Scratch::new();
     let peer_url = free_url();
     let (_, dir) = follow(&scratch, &[PEER_URLS, &peer_url, TOKEN, "site-b"]).await;
-    finish(&dir, &["--without-source"]);
+    let printed = finish(&dir, &["--without-source"]);
+    assert!(printed.contains(&format!("peer URL is {peer_url}.")), "{printed}");
     assert_member(&dir, &peer_url, "site-b").await;
 }
 
@@ -66,5 +67,32 @@ async fn a_directory_without_recorded_flags_keeps_the_peer_url_of_its_state() {
     let (_, dir) = follow(&scratch, &[PEER_URLS, &peer_url]).await;
     fs::remove_file(Path::new(&dir).join("standby-member.json")).unwrap();
     finish(&dir, &["--without-source"]);
+    assert_member(&dir, &peer_url, "etcd-cluster").await;
+}
+
+#[tokio::test]
+async fn a_directory_without_recorded_flags_takes_a_new_token() {
+    let scratch = Scratch::new();
+    let peer_url = free_url();
+    let (source, dir) = follow(&scratch, &[PEER_URLS, &peer_url]).await;
+    fs::remove_file(Path::new(&dir).join("standby-member.json")).unwrap();
+    finish(&dir, &["--from", &source.client_url, TOKEN, "site-b"]);
+    assert_member(&dir, &peer_url, "site-b").await;
+}
+
+#[tokio::test]
+async fn commands_that_fail_before_the_first_snapshot_leave_only_their_flags() {
+    let scratch = Scratch::new();
+    let peer_url = free_url();
+    let dir = scratch.path("standby");
+    let unreachable = ["migrate", "--from", &free_url(), "--dial-timeout=100ms", "--data-dir", &dir];
+    for flags in [&[][..], &[PEER_URLS, &peer_url]] {
+        assert!(!run(KELSON, &[&unreachable, flags].concat()).status.success());
+    }
+    let partial_snapshot = Path::new(&dir).join("image.db.tmp");
+    fs::write(&partial_snapshot, "part of a snapshot").unwrap();
+    let (source, _) = follow(&scratch, &[]).await;
+    finish(&dir, &["--from", &source.client_url]);
+    assert!(!partial_snapshot.exists());
     assert_member(&dir, &peer_url, "etcd-cluster").await;
 }

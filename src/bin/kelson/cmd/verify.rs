@@ -37,6 +37,9 @@ The TLS and authentication flags are those of etcdctl, and default to its enviro
 const ENDPOINTS: Flag = option("endpoints", "URLS", "Client URLs of the members to compare.");
 const WAL_DIR: Flag = option("wal-dir", "DIR", "WAL directory, if it is outside the data directory.");
 
+/// A login on the command line is not mixed with one from the environment.
+const LOGIN_FLAGS: [&str; 3] = ["user", "password", "auth-jwt-token"];
+
 /// Members under write load are rarely in step, so the comparison is retried.
 const ATTEMPTS_MAX: u32 = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -79,7 +82,8 @@ fn verify_dir(matches: &Matches) -> Result<Report, CommandError> {
 
 fn verify_members(matches: &Matches, endpoints: &str) -> Result<Report, CommandError> {
     let mut omitted = session::FLAGS_WITHOUT_ENDPOINTS.to_vec();
-    omitted.retain(|flag| !matches.is_given(flag.name));
+    let has_login = matches.is_given("user") || matches.is_given("auth-jwt-token");
+    omitted.retain(|flag| !(matches.is_given(flag.name) || has_login && LOGIN_FLAGS.contains(&flag.name)));
     let matches = matches.with_environment("ETCDCTL_", &omitted, std::env::vars_os()).map_err(CommandError::Usage)?;
     let sources = Source::for_endpoints(&matches, endpoints).map_err(CommandError::Usage)?;
     if sources.len() < 2 {

@@ -104,7 +104,12 @@ impl Directory {
     fn summary(&self, method: &str) -> String {
         let revision = self.revision();
         let path = self.path.display();
-        format!("Everything up to revision {revision} is in {path} ({method}). Start kelson on this directory.\n")
+        let peer_urls: Vec<_> = self.standby.peer_urls().iter().map(ToString::to_string).collect();
+        format!(
+            "Everything up to revision {revision} is in {path} ({method}). Start kelson on this directory.\n\
+             The member's peer URL is {}.\n",
+            peer_urls.join(",")
+        )
     }
 
     /// Describes the writes that the lost source had, or may have had, beyond the copy.
