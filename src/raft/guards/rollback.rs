@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use openraft::raft::VoteRequest;
+use tokio::time::Instant;
 
 use super::member_files::ROLLED_BACK_FILE;
 use crate::persist::raft_types::{Membership, Vote, log_id};
@@ -30,8 +31,8 @@ use crate::proto::peer;
 use crate::raft::exit::Exit;
 use crate::raft::leadership::elections::Elections;
 use crate::raft::replica::Replica;
-use crate::raft::transport::Peer;
 use crate::raft::transport::acks::RollbackEvidence;
+use crate::raft::transport::{CallError, Peer};
 
 /// Exchanges the acknowledgements that the transport records, and acts on a rollback.
 pub(in crate::raft) struct RollbackGuard {
@@ -99,23 +100,30 @@ impl RollbackGuard {
         loop {
             self.replica.peers.acks().recorded.notified().await;
             tokio::time::sleep(Duration::from_millis(self.replica.options.heartbeat_interval_ms)).await;
-            self.send_acks(false, |peer| peer.is_connected()).await;
+            let request = peer::ConfirmRequest { acknowledgements: self.report_acks(), ..Default::default() };
+            let peers = self.replica.peers.all();
+            join_all(peers.iter().filter(|peer| peer.is_connected()).map(|peer| send_acks(peer, &request))).await;
         }
     }
 
-    async fn send_acks(&self, is_rolled_back: bool, is_recipient: impl Fn(&Peer) -> bool) {
+    /// Tells the other members that this one was rolled back.
+    ///
+    /// A peer authenticates the report by calling this member, which may have detected the rollback
+    /// before it opened its peer port. A report that fails that check is therefore repeated.
+    async fn report_own_rollback(&self) {
         let request =
-            peer::ConfirmRequest { acknowledgements: self.report_acks(), is_rolled_back, ..Default::default() };
-        let sent = self.replica.peers.all().into_iter().filter(|peer| is_recipient(peer)).map(|peer| {
-            let request = peer::ConfirmRequest { envelope: peer.envelope(), ..request.clone() };
-            async move {
-                match peer.call_control(peer.response_timeout * 2, &request).await {
-                    Ok(response) => peer.set_disk_hung(response.is_disk_hung),
-                    Err(failure) => tracing::debug!(%failure, "failed to send acknowledgements"),
-                }
+            peer::ConfirmRequest { acknowledgements: self.report_acks(), is_rolled_back: true, ..Default::default() };
+        let pause = Duration::from_millis(self.replica.options.heartbeat_interval_ms);
+        let deadline = Instant::now() + self.replica.request_timeout();
+        let peers = self.replica.peers.all();
+        let reports = peers.iter().map(async |peer| {
+            while send_acks(peer, &request).await.is_err_and(|failure| failure.is_unauthenticated())
+                && Instant::now() < deadline
+            {
+                tokio::time::sleep(pause).await;
             }
         });
-        join_all(sent).await;
+        join_all(reports).await;
     }
 
     /// Acts on each detected rollback, and returns after this member's own.
@@ -141,7 +149,7 @@ impl RollbackGuard {
                 tracing::error!(%error, "cannot mark this member as rolled back; do not restart it without a repair");
             }
         };
-        tokio::join!(marked, self.send_acks(true, |_| true));
+        tokio::join!(marked, self.report_own_rollback());
         let explanation = match evidence {
             RollbackEvidence::Data => "Check --data-dir and its mount. If they are right, its data is lost",
             _ => "Its data directory is an older copy, or its WAL has lost its tail",
@@ -170,4 +178,13 @@ impl RollbackGuard {
             tracing::debug!(%error, "raft stopped before it stepped down");
         }
     }
+}
+
+/// Sends `request` to `peer`, and logs a failure.
+async fn send_acks(peer: &Peer, request: &peer::ConfirmRequest) -> Result<(), CallError> {
+    let request = peer::ConfirmRequest { envelope: peer.envelope(), ..request.clone() };
+    let result = peer.call_control(peer.response_timeout * 2, &request).await;
+    let response = result.inspect_err(|failure| tracing::debug!(%failure, "failed to send acknowledgements"))?;
+    peer.set_disk_hung(response.is_disk_hung);
+    Ok(())
 }

@@ -30,13 +30,13 @@ const OTHER_SNAPSHOT: &str = "was not restored from the same snapshot";
 const READY: &str = "ready to serve client requests";
 
 /// Copies the data directory of a stopped member.
-fn copy_of(data: &Path) -> PathBuf {
+pub(super) fn copy_of(data: &Path) -> PathBuf {
     let copy = data.with_extension("copy");
     assert!(Command::new("cp").arg("-a").args([data, &copy]).status().unwrap().success());
     copy
 }
 
-fn restore_copy(copy: &Path, data: &Path) {
+pub(super) fn restore_copy(copy: &Path, data: &Path) {
     std::fs::remove_dir_all(data).unwrap();
     std::fs::rename(copy, data).unwrap();
 }

@@ -62,6 +62,11 @@ pub enum CallError {
 }
 
 impl CallError {
+    /// Returns true if the peer could not verify that this member sent the request.
+    pub(in crate::raft) fn is_unauthenticated(&self) -> bool {
+        matches!(self, Self::Unknown(status) if status.code() == Code::Unauthenticated)
+    }
+
     /// Returns true if the request or its response was lost, and false if the peer rejected the
     /// request.
     pub(super) fn is_transport_error(&self) -> bool {

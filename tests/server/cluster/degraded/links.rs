@@ -12,6 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
 use super::{SHORT_LOG, write_until_purged};
+use crate::cluster::diverged_history::{copy_of, restore_copy};
 use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
 use crate::helpers::processes::leader;
@@ -112,6 +113,35 @@ async fn failover_needs_no_new_connection() {
     for member in &members {
         member.client().put("key", "again").await;
     }
+}
+
+/// The leader authenticates the report by calling its sender, whose peer port may not be open yet.
+#[tokio::test]
+async fn rollback_is_reported_once_the_leader_can_reach_the_member() {
+    let root = tempfile::tempdir().unwrap();
+    // The member repeats its report for a time that grows with the election timeout.
+    let (mut members, relays) = start_behind_relays(root.path(), &["--election-timeout=10000".to_owned()]).await;
+    let first = leader(&members).await;
+    let [rolled_back, other] = [1, 2].map(|offset| (first + offset) % 3);
+    members[rolled_back].stop().await;
+    let copy = copy_of(&members[rolled_back].data);
+    members[rolled_back].restart();
+    members[rolled_back].ready().await;
+    members[other].kill();
+    members[first].client().put("key", "value").await;
+    members[rolled_back].kill();
+    restore_copy(&copy, &members[rolled_back].data);
+
+    relays[rolled_back].lock().block();
+    members[rolled_back].restart();
+    let marker = members[rolled_back].data.join("member/rolled-back");
+    until("the member has detected its rollback", async || marker.exists()).await;
+    // Lets the first report fail.
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    relays[rolled_back].lock().refuses = false;
+    let (code, log) = members[rolled_back].wait_for_exit().await;
+    assert_eq!(code, Some(1), "{log}");
+    assert!(members[first].log().contains("has lost log entries or votes"), "{}", members[first].log());
 }
 
 #[tokio::test]
