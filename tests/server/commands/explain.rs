@@ -16,6 +16,7 @@ use test_support::member::{Member, initial_cluster, start_all};
 use test_support::wait::until;
 
 use crate::helpers::KELSON;
+use crate::helpers::clients::Connect;
 use crate::helpers::grpc::put;
 use crate::helpers::processes::{leader, start_three};
 use crate::helpers::test_server::TestServer;
@@ -93,8 +94,15 @@ async fn top_and_the_status_page_report_reserves_and_an_outage() {
     };
     shows("/metrics", "\nkelson_disk_free_bytes ").await;
     shows("/debug/findings", "b runs with --unsafe-no-fsync").await;
-    shows("/debug/events", r#""down_since_unix_seconds": {}"#).await;
     until("the reserves", async || top().contains("B\ntolerates 1 more failure\nlast base backup: none")).await;
+
+    // An outage is an event only for a member that was seen to be reachable. An empty list of
+    // outages does not prove that at first, because the event log starts without members.
+    let id = members[2].client().status(0).await.unwrap().header.unwrap().member_id;
+    members[2].kill();
+    shows("/debug/events", &format!(r#""{id:x}":"#)).await;
+    members[2].restart();
+    shows("/debug/events", r#""down_since_unix_seconds": {}"#).await;
 
     members[2].kill();
     shows("/debug/events", "Member c became unreachable").await;
