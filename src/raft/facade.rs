@@ -156,7 +156,9 @@ impl Node {
     /// Waits until there is a leader and this member has applied everything committed before the
     /// call.
     pub async fn ready(&self) -> Result<(), Error> {
-        self.reads.ready().await
+        self.reads.ready().await?;
+        self.rollback_guard.record_ready();
+        Ok(())
     }
 
     /// Waits until the local state includes everything committed before the call, so that a

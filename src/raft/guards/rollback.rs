@@ -19,6 +19,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -39,11 +40,23 @@ pub(in crate::raft) struct RollbackGuard {
     replica: Arc<Replica>,
     exit: Arc<Exit>,
     elections: Arc<Elections>,
+    /// Set once this member has caught up after its start, and so may be serving clients.
+    has_been_ready: AtomicBool,
 }
 
 impl RollbackGuard {
     pub fn new(replica: &Arc<Replica>, exit: &Arc<Exit>, elections: &Arc<Elections>) -> Self {
-        Self { replica: replica.clone(), exit: exit.clone(), elections: elections.clone() }
+        Self {
+            replica: replica.clone(),
+            exit: exit.clone(),
+            elections: elections.clone(),
+            has_been_ready: AtomicBool::new(false),
+        }
+    }
+
+    /// Records that this member has caught up after its start.
+    pub fn record_ready(&self) {
+        self.has_been_ready.store(true, Ordering::Release);
     }
 
     /// Tracks the voters, and the learners that have published their names. Any other member is
@@ -109,7 +122,8 @@ impl RollbackGuard {
     /// Tells the other members that this one was rolled back.
     ///
     /// A peer authenticates the report by calling this member, which may have detected the rollback
-    /// before it opened its peer port. A report that fails that check is therefore repeated.
+    /// before it opened its peer port. A report that fails that check is therefore repeated, unless
+    /// the member is ready: it would serve stale reads for as long as it delays its exit.
     async fn report_own_rollback(&self) {
         let request =
             peer::ConfirmRequest { acknowledgements: self.report_acks(), is_rolled_back: true, ..Default::default() };
@@ -118,6 +132,7 @@ impl RollbackGuard {
         let peers = self.replica.peers.all();
         let reports = peers.iter().map(async |peer| {
             while send_acks(peer, &request).await.is_err_and(|failure| failure.is_unauthenticated())
+                && !self.has_been_ready.load(Ordering::Acquire)
                 && Instant::now() < deadline
             {
                 tokio::time::sleep(pause).await;
@@ -143,6 +158,8 @@ impl RollbackGuard {
         self.elections.disable_elections();
         let me = self.replica.identity.member_id;
         let cause = format!("member {me:x} was rolled back: {evidence}");
+        // A signal may end the process before the exit below states the cause.
+        tracing::error!("{cause}; reporting that to the other members");
         let marked = async {
             let Some(files) = &self.replica.identity.files else { return };
             if let Err(error) = files.write(ROLLED_BACK_FILE, format!("{cause}\n")).await {

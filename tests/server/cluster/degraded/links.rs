@@ -134,8 +134,7 @@ async fn rollback_is_reported_once_the_leader_can_reach_the_member() {
 
     relays[rolled_back].lock().block();
     members[rolled_back].restart();
-    let marker = members[rolled_back].data.join("member/rolled-back");
-    until("the member has detected its rollback", async || marker.exists()).await;
+    until("the member logs its rollback", async || members[rolled_back].log().contains("was rolled back")).await;
     // Lets the first report fail.
     tokio::time::sleep(Duration::from_millis(500)).await;
     relays[rolled_back].lock().refuses = false;
