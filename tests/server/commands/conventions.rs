@@ -201,7 +201,8 @@ async fn verify_reports_different_hashes_and_rejected_requests() {
     assert!(code == 1 && error.contains("permission denied"), "{error}");
 
     // A flag takes precedence over etcdctl's variable.
-    for (user, password, flags) in [("root", "p", &[][..]), ("guest", "other", &["--user=root:p"])] {
+    let logins = [("root", "p", &[][..]), ("guest", "other", &["--user=root:p"]), ("guest", "p", &["--user=root"])];
+    for (user, password, flags) in logins {
         let mut command = Command::new(KELSON);
         command.env_clear().env("ETCDCTL_DIAL_TIMEOUT", "1m");
         command.envs([("ETCDCTL_USER", user), ("ETCDCTL_PASSWORD", password)]);

@@ -61,6 +61,15 @@ async fn a_later_command_changes_only_the_flag_that_it_is_given() {
 }
 
 #[tokio::test]
+async fn an_empty_peer_url_keeps_the_recorded_one() {
+    let scratch = Scratch::new();
+    let peer_url = free_url();
+    let (_, dir) = follow(&scratch, &[PEER_URLS, &peer_url]).await;
+    finish(&dir, &["--without-source", PEER_URLS, ""]);
+    assert_member(&dir, &peer_url, "etcd-cluster").await;
+}
+
+#[tokio::test]
 async fn a_directory_without_recorded_flags_keeps_the_peer_url_of_its_state() {
     let scratch = Scratch::new();
     let peer_url = free_url();

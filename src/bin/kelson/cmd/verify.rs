@@ -37,9 +37,6 @@ The TLS and authentication flags are those of etcdctl, and default to its enviro
 const ENDPOINTS: Flag = option("endpoints", "URLS", "Client URLs of the members to compare.");
 const WAL_DIR: Flag = option("wal-dir", "DIR", "WAL directory, if it is outside the data directory.");
 
-/// A login on the command line is not mixed with one from the environment.
-const LOGIN_FLAGS: [&str; 3] = ["user", "password", "auth-jwt-token"];
-
 /// Members under write load are rarely in step, so the comparison is retried.
 const ATTEMPTS_MAX: u32 = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -80,10 +77,21 @@ fn verify_dir(matches: &Matches) -> Result<Report, CommandError> {
     Ok(Report { is_ok, text, json: json!({ "ok": is_ok, "checks": checks }) })
 }
 
+/// Returns true if a value for `flag` from the environment would contradict the login on the
+/// command line.
+fn conflicts_with_login(matches: &Matches, flag: &str) -> bool {
+    let has_token = matches.is_given("auth-jwt-token");
+    match flag {
+        "user" => has_token,
+        "password" => has_token || matches.value("user").is_some_and(|user| user.contains(':')),
+        "auth-jwt-token" => matches.is_given("user"),
+        _ => false,
+    }
+}
+
 fn verify_members(matches: &Matches, endpoints: &str) -> Result<Report, CommandError> {
     let mut omitted = session::FLAGS_WITHOUT_ENDPOINTS.to_vec();
-    let has_login = matches.is_given("user") || matches.is_given("auth-jwt-token");
-    omitted.retain(|flag| !(matches.is_given(flag.name) || has_login && LOGIN_FLAGS.contains(&flag.name)));
+    omitted.retain(|flag| !matches.is_given(flag.name) && !conflicts_with_login(matches, flag.name));
     let matches = matches.with_environment("ETCDCTL_", &omitted, std::env::vars_os()).map_err(CommandError::Usage)?;
     let sources = Source::for_endpoints(&matches, endpoints).map_err(CommandError::Usage)?;
     if sources.len() < 2 {

@@ -182,7 +182,8 @@ async fn order_switch(matches: &Matches, name: &str) -> Result<String, CommandEr
 fn open_directory(matches: &Matches) -> Result<Directory, CommandError> {
     let config = crate::snapshot::config(matches).map_err(CommandError::Usage)?;
     let given = GivenFlags {
-        peer_urls: matches.value("initial-advertise-peer-urls").is_some(),
+        // An empty value, as from an unset shell variable, would otherwise select localhost.
+        peer_urls: matches.value("initial-advertise-peer-urls").is_some_and(|urls| !urls.is_empty()),
         token: matches.value("initial-cluster-token").is_some(),
     };
     Ok(Directory::new(&config, given, fencing(matches))?)
