@@ -209,6 +209,18 @@ pub enum Error {
         db = .0.join(ETCD_DB).display(), dir = .0.display()
     )]
     BareDatabase(PathBuf),
+    /// A member's files are one level above or below `member/`.
+    #[error(
+        "{found} holds a member's files, but they belong in {expected}: move them there, or set --data-dir to the \
+         directory that contains member/. To start empty, move them elsewhere",
+        found = .found.display(), expected = .expected.display()
+    )]
+    Misplaced {
+        /// The directory that has the files.
+        found: PathBuf,
+        /// The `member/` of the configured data directory.
+        expected: PathBuf,
+    },
     /// No copy of the identity can be read, or the copies differ.
     #[error(
         "{file} is corrupt or differs from its copy: if one of the two is intact, remove the other. Otherwise restore \

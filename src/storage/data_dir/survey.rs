@@ -11,9 +11,9 @@ use super::error::io_error;
 use super::etcd_files::{Comparison, EtcdInventory, is_empty_file};
 use super::pairing::{self, Labels};
 use super::{
-    ETCD_DB, ETCD_SNAP, ETCD_WAL, Error, FORMAT, IDENTITY, IMPORTING, LOST_AND_FOUND, Paths, RESTORED, RESTORING,
-    RESYNCING, UNSTARTED, VERSION, WAL_OF_IMPORT, check_paths, checkpoint_path, identity, is_same_dir, is_segment,
-    kind, list, snapshot_path, wal_path,
+    ETCD_DB, ETCD_SNAP, ETCD_WAL, Error, FORMAT, IDENTITY, IMPORTING, LOST_AND_FOUND, MEMBER, Paths, RESTORED,
+    RESTORING, RESYNCING, UNSTARTED, VERSION, WAL_OF_IMPORT, check_paths, checkpoint_path, identity, is_same_dir,
+    is_segment, kind, list, snapshot_path, wal_path,
 };
 use crate::storage::fs::{self, Disk, Kind, OpenMode};
 
@@ -191,6 +191,12 @@ impl<'a> Survey<'a> {
             return Err(Error::Superseded { member: member.clone(), guard: snap.join(name) });
         }
         self.labels.check_member(self.paths)?;
+        // `mv` renames `member/` if its target is missing, and nests it if the target exists.
+        for found in [root.clone(), member.join(MEMBER)] {
+            if holds_member_files(self.disk, &found) {
+                return Err(Error::Misplaced { found, expected: member.clone() });
+            }
+        }
         Ok(Contents::Empty)
     }
 
@@ -384,4 +390,11 @@ fn check_version_file(disk: &dyn Disk, data_dir: &Path, path: &Path) -> Result<(
         Some(found) if found > 0 => Ok(()),
         _ => Err(Error::BadVersion(path.to_owned())),
     }
+}
+
+/// Returns true if `dir` has the entries of a `member/` directory. An entry that cannot be read is
+/// no evidence.
+fn holds_member_files(disk: &dyn Disk, dir: &Path) -> bool {
+    let has = |name: &str, expected: Kind| disk.kind(&dir.join(name)).is_ok_and(|found| found == Some(expected));
+    IDENTITY.iter().any(|name| has(name, Kind::File)) && has("state", Kind::Dir) && has("wal", Kind::Dir)
 }

@@ -134,6 +134,24 @@ async fn a_moved_member_directory_keeps_every_write() {
 }
 
 #[tokio::test]
+async fn a_member_directory_at_the_wrong_level_is_refused() {
+    for fixture in ["imported", "release-imported", "release-founded"] {
+        let mut dirs = MemberDirs::from_fixture(fixture);
+        dirs.data = "d/member";
+        dirs.assert_refuses("holds a member's files").await;
+        // `mv` renames its source if the target is missing, and nests it if the target exists.
+        dirs.data = "e";
+        dirs.sh("mv d/member e");
+        dirs.assert_refuses("holds a member's files").await;
+        dirs.sh("if $K check-config --data-dir e 2> error; then exit 1; fi; grep 'holds a member' error");
+        dirs.sh("mv e member; mkdir -p e/member; mv member e/member");
+        dirs.assert_refuses("holds a member's files").await;
+        dirs.data = "e/member";
+        dirs.assert_serves(Some("kelson"), "found").await;
+    }
+}
+
+#[tokio::test]
 async fn removing_or_swapping_the_member_directory_works_as_with_etcd() {
     let dirs = MemberDirs::new().with_snapshot().await;
     for restore in RESTORES {
