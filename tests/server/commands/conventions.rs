@@ -201,7 +201,12 @@ async fn verify_reports_different_hashes_and_rejected_requests() {
     assert!(code == 1 && error.contains("permission denied"), "{error}");
 
     // A flag takes precedence over etcdctl's variable.
-    let logins = [("root", "p", &[][..]), ("guest", "other", &["--user=root:p"]), ("guest", "p", &["--user=root"])];
+    let logins = [
+        ("root", "p", &[][..]),
+        ("guest", "other", &["--user=root:p"]),
+        ("guest", "p", &["--user=root"]),
+        ("root", "p", &["--auth-jwt-token="]),
+    ];
     for (user, password, flags) in logins {
         let mut command = Command::new(KELSON);
         command.env_clear().env("ETCDCTL_DIAL_TIMEOUT", "1m");

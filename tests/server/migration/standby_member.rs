@@ -61,12 +61,12 @@ async fn a_later_command_changes_only_the_flag_that_it_is_given() {
 }
 
 #[tokio::test]
-async fn an_empty_peer_url_keeps_the_recorded_one() {
+async fn an_empty_peer_url_or_token_keeps_the_recorded_one() {
     let scratch = Scratch::new();
     let peer_url = free_url();
-    let (_, dir) = follow(&scratch, &[PEER_URLS, &peer_url]).await;
-    finish(&dir, &["--without-source", PEER_URLS, ""]);
-    assert_member(&dir, &peer_url, "etcd-cluster").await;
+    let (_, dir) = follow(&scratch, &[PEER_URLS, &peer_url, TOKEN, "site-b"]).await;
+    finish(&dir, &["--without-source", PEER_URLS, "", TOKEN, ""]);
+    assert_member(&dir, &peer_url, "site-b").await;
 }
 
 #[tokio::test]

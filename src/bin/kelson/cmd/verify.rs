@@ -80,11 +80,12 @@ fn verify_dir(matches: &Matches) -> Result<Report, CommandError> {
 /// Returns true if a value for `flag` from the environment would contradict the login on the
 /// command line.
 fn conflicts_with_login(matches: &Matches, flag: &str) -> bool {
-    let has_token = matches.is_given("auth-jwt-token");
+    let is_set = |flag| matches.value(flag).is_some_and(|value| !value.is_empty());
+    let has_token = is_set("auth-jwt-token");
     match flag {
         "user" => has_token,
         "password" => has_token || matches.value("user").is_some_and(|user| user.contains(':')),
-        "auth-jwt-token" => matches.is_given("user"),
+        "auth-jwt-token" => is_set("user"),
         _ => false,
     }
 }

@@ -181,11 +181,9 @@ async fn order_switch(matches: &Matches, name: &str) -> Result<String, CommandEr
 
 fn open_directory(matches: &Matches) -> Result<Directory, CommandError> {
     let config = crate::snapshot::config(matches).map_err(CommandError::Usage)?;
-    let given = GivenFlags {
-        // An empty value, as from an unset shell variable, would otherwise select localhost.
-        peer_urls: matches.value("initial-advertise-peer-urls").is_some_and(|urls| !urls.is_empty()),
-        token: matches.value("initial-cluster-token").is_some(),
-    };
+    // An empty value, as from an unset shell variable, must not replace the recorded one.
+    let is_set = |flag| matches.value(flag).is_some_and(|value| !value.is_empty());
+    let given = GivenFlags { peer_urls: is_set("initial-advertise-peer-urls"), token: is_set("initial-cluster-token") };
     Ok(Directory::new(&config, given, fencing(matches))?)
 }
 
