@@ -93,7 +93,11 @@ fn check_directories(config: &Config) -> io::Result<()> {
     if let Some(dir) = &config.data_dir {
         // An existing member needs to write only inside `member/`.
         let member = dir.join("member");
-        check_path("--data-dir", if member.exists() { &member } else { dir }, can_use_directory)?;
+        check_path(
+            "--data-dir",
+            if member.exists() || member.is_symlink() { &member } else { dir },
+            can_use_directory,
+        )?;
         // A member starts without this, but cannot flush.
         if member.exists() {
             check_path("--data-dir", &data_dir::data_files_path(dir), can_use_directory)?;

@@ -35,8 +35,11 @@ async fn check_config_fails_where_a_start_does() {
     fs::create_dir(root.join("bad-history/member/history")).unwrap();
     fs::create_dir(root.join("blocked")).unwrap();
     shell.write("blocked/fixtures", "");
+    fs::create_dir(root.join("unmounted")).unwrap();
+    std::os::unix::fs::symlink("missing/member", root.join("unmounted/member")).unwrap();
     let cases = [
         ("--data-dir=blocked --peer-auto-tls", "blocked/fixtures/peer"),
+        ("--data-dir=unmounted", "unmounted/member"),
         ("--data-dir=bad-wal", "bad-wal/member/log"),
         ("--data-dir=bad-wal --resync-from-peers", "bad-wal/member/log"),
         ("--data-dir=bad-state", "no intact state"),
