@@ -34,6 +34,7 @@ pub(super) fn check(config: &mut Config, needs_import: bool, clock: &Clock) -> R
     let needs_discovery = is_empty && !is_resumed && config.discovery.is_enabled();
     if is_first_start {
         missing_data::reject_nearby_data(config)?;
+        warn_of_ignored_member(config);
     }
     if needs_discovery {
         discovery::check_settings(config)?;
@@ -49,6 +50,16 @@ pub(super) fn check(config: &mut Config, needs_import: bool, clock: &Clock) -> R
     let backups = backup::configured_store(config).map_err(Error::Backup)?;
     let tokens = Tokens::open(config, clock.clone())?;
     Ok(Checked { is_first_start, needs_discovery, backups, tokens })
+}
+
+fn warn_of_ignored_member(config: &Config) {
+    if let Some(found) = config.data_dir.as_ref().and_then(|dir| data_dir::find_member_below(&RealDisk, dir)) {
+        tracing::warn!(
+            found = %found.display(),
+            "the data directory has no member, but a subdirectory has a member's files, which a start ignores: if \
+             they should be served, stop this member and correct --data-dir"
+        );
+    }
 }
 
 fn check_data_dir(config: &Config, has_member: bool) -> Result<(), bootstrap::Error> {

@@ -13,10 +13,11 @@ use crate::storage::fs::{Disk, RealDisk};
 
 const NOTHING_IMPORTED: &str = "--migrate-from-etcd imported nothing";
 
-/// Rejects a first start whose `--data-dir` is inside an etcd member, or one level above it.
+/// Rejects a first start whose `--data-dir` is inside an etcd member's `member/`, or is the parent
+/// of its data directory.
 pub fn reject_nearby_data(config: &Config) -> Result<(), Error> {
     let Some(dir) = config.data_dir.as_ref().filter(|_| config.migrate_from_etcd) else { return Ok(()) };
-    let mut candidates = vec![dir.join("snap/db")];
+    let mut candidates = Vec::new();
     if dir.ends_with("member/snap") || dir.ends_with("member/wal") {
         candidates.push(dir.with_file_name("snap").join("db"));
     }

@@ -211,8 +211,8 @@ pub enum Error {
     BareDatabase(PathBuf),
     /// A member's files are one level above or below `member/`.
     #[error(
-        "{found} holds a member's files, but they belong in {expected}: move them there, or set --data-dir to the \
-         directory that contains member/. To start empty, move them elsewhere",
+        "{found} holds a member's files, but they belong in {expected}: move them there. If --data-dir names a \
+         member/ directory, set it to the parent instead. To start empty, move them elsewhere",
         found = .found.display(), expected = .expected.display()
     )]
     Misplaced {

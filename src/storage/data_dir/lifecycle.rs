@@ -199,7 +199,7 @@ impl DataDir {
     }
 }
 
-fn read(disk: &dyn Disk, paths: &Paths) -> Result<Option<Stage>, Error> {
+pub(super) fn read(disk: &dyn Disk, paths: &Paths) -> Result<Option<Stage>, Error> {
     let path = paths.member.join(FILE);
     if kind(disk, &path)?.is_none() {
         return Ok(None);

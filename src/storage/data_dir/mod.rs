@@ -45,6 +45,7 @@ mod keys;
 mod leftovers;
 mod lifecycle;
 mod locks;
+mod misplaced;
 mod pairing;
 mod quarantine;
 mod survey;
@@ -75,6 +76,7 @@ pub use self::filling::{
 pub use self::keys::check_keys;
 pub use self::leftovers::list_leftovers;
 pub use self::lifecycle::{Lifecycle, Stage};
+pub use self::misplaced::find_member_below;
 pub use self::survey::{Contents, check_wal_writable, classify, is_restoring};
 pub use self::takeover::Takeover;
 pub use self::volumes::Volumes;

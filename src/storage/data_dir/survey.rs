@@ -11,9 +11,9 @@ use super::error::io_error;
 use super::etcd_files::{Comparison, EtcdInventory, is_empty_file};
 use super::pairing::{self, Labels};
 use super::{
-    ETCD_DB, ETCD_SNAP, ETCD_WAL, Error, FORMAT, IDENTITY, IMPORTING, LOST_AND_FOUND, MEMBER, Paths, RESTORED,
-    RESTORING, RESYNCING, UNSTARTED, VERSION, WAL_OF_IMPORT, check_paths, checkpoint_path, identity, is_same_dir,
-    is_segment, kind, list, snapshot_path, wal_path,
+    ETCD_DB, ETCD_SNAP, ETCD_WAL, Error, FORMAT, IDENTITY, IMPORTING, LOST_AND_FOUND, Paths, RESTORED, RESTORING,
+    RESYNCING, UNSTARTED, VERSION, WAL_OF_IMPORT, check_paths, checkpoint_path, identity, is_same_dir, is_segment,
+    kind, list, misplaced, snapshot_path, wal_path,
 };
 use crate::storage::fs::{self, Disk, Kind, OpenMode};
 
@@ -165,6 +165,10 @@ impl<'a> Survey<'a> {
                 None => Ok(Contents::Etcd),
             };
         }
+        // This comes first, because the errors below would advise giving up the misplaced data.
+        if !self.has_state && !self.has_identity() && !self.has_own_wal() {
+            misplaced::reject(self.disk, self.paths)?;
+        }
         if self.has_member() || has_data || self.has_wal() && self.has_state_dir {
             self.check_member(purpose)?;
             return Ok(Contents::Member);
@@ -191,21 +195,23 @@ impl<'a> Survey<'a> {
             return Err(Error::Superseded { member: member.clone(), guard: snap.join(name) });
         }
         self.labels.check_member(self.paths)?;
-        // `mv` renames `member/` if its target is missing, and nests it if the target exists.
-        for found in [root.clone(), member.join(MEMBER)] {
-            if holds_member_files(self.disk, &found) {
-                return Err(Error::Misplaced { found, expected: member.clone() });
-            }
-        }
         Ok(Contents::Empty)
     }
 
     /// Returns true if a kelson member was created here, even if little of it remains.
     pub(super) fn has_member(&self) -> bool {
         let is_legacy = self.labels.incarnation().is_none() && self.has_outer_version && self.has_state_dir;
-        let has_own_wal = has_segment(if self.paths.has_wal_dir { &self.unused_wal } else { &self.wal });
-        let has_metadata = self.has(VERSION) || IDENTITY.iter().any(|name| self.has(name));
-        !self.is_importing() && (has_metadata || self.has_state || has_own_wal || is_legacy)
+        let has_metadata = self.has(VERSION) || self.has_identity();
+        !self.is_importing() && (has_metadata || self.has_state || self.has_own_wal() || is_legacy)
+    }
+
+    fn has_identity(&self) -> bool {
+        IDENTITY.iter().any(|name| self.has(name))
+    }
+
+    /// Returns true if `member/log` has a segment, whether or not `--wal-dir` is set.
+    fn has_own_wal(&self) -> bool {
+        has_segment(if self.paths.has_wal_dir { &self.unused_wal } else { &self.wal })
     }
 
     /// Returns true if the WAL and state are left over from an import that was interrupted, or that
@@ -390,11 +396,4 @@ fn check_version_file(disk: &dyn Disk, data_dir: &Path, path: &Path) -> Result<(
         Some(found) if found > 0 => Ok(()),
         _ => Err(Error::BadVersion(path.to_owned())),
     }
-}
-
-/// Returns true if `dir` has the entries of a `member/` directory. An entry that cannot be read is
-/// no evidence.
-fn holds_member_files(disk: &dyn Disk, dir: &Path) -> bool {
-    let has = |name: &str, expected: Kind| disk.kind(&dir.join(name)).is_ok_and(|found| found == Some(expected));
-    IDENTITY.iter().any(|name| has(name, Kind::File)) && has("state", Kind::Dir) && has("wal", Kind::Dir)
 }

@@ -75,6 +75,25 @@ async fn member_waits_for_a_missing_volume_until_it_is_back_or_declared_lost() {
 }
 
 #[tokio::test]
+async fn stray_copy_in_the_data_directory_does_not_stop_a_repair() {
+    let root = tempfile::tempdir().unwrap();
+    let mut members = self_healing_members(root.path(), &["a", "b", "c"]);
+    start_all(&mut members).await;
+    let keys = write_key(&members[0]).await;
+    let member = &mut members[2];
+    member.kill();
+    fs::create_dir(member.data.join("state")).unwrap();
+    for name in ["identity", "identity.copy"] {
+        fs::copy(member.data.join("member").join(name), member.data.join(name)).unwrap();
+        fs::write(member.data.join("member").join(name), "corrupt").unwrap();
+    }
+    fs::create_dir(member.data.join("wal")).unwrap();
+    member.restart();
+    member.ready().await;
+    assert_replicated(&members, &keys).await;
+}
+
+#[tokio::test]
 async fn member_heals_on_an_empty_volume_but_not_into_a_bare_mount_point() {
     if !can_mount() {
         return;

@@ -25,6 +25,7 @@ use crate::helpers::clients::Connect;
 use crate::helpers::processes::stderr_of_failure;
 use crate::helpers::test_server::TestServer;
 
+mod misplaced;
 mod provisional_import;
 
 const GUARD: &str = "ffffffffffffffff-ffffffffffffffff.wal";
@@ -130,24 +131,6 @@ async fn a_moved_member_directory_keeps_every_write() {
         dirs.sh("mv e/member d/");
         dirs.data = "d";
         dirs.assert_serves(Some("moved"), "back").await;
-    }
-}
-
-#[tokio::test]
-async fn a_member_directory_at_the_wrong_level_is_refused() {
-    for fixture in ["imported", "release-imported", "release-founded"] {
-        let mut dirs = MemberDirs::from_fixture(fixture);
-        dirs.data = "d/member";
-        dirs.assert_refuses("holds a member's files").await;
-        // `mv` renames its source if the target is missing, and nests it if the target exists.
-        dirs.data = "e";
-        dirs.sh("mv d/member e");
-        dirs.assert_refuses("holds a member's files").await;
-        dirs.sh("if $K check-config --data-dir e 2> error; then exit 1; fi; grep 'holds a member' error");
-        dirs.sh("mv e member; mkdir -p e/member; mv member e/member");
-        dirs.assert_refuses("holds a member's files").await;
-        dirs.data = "e/member";
-        dirs.assert_serves(Some("kelson"), "found").await;
     }
 }
 
@@ -425,7 +408,7 @@ async fn every_member_has_a_placeholder_database_that_is_no_backup() {
 #[tokio::test]
 async fn an_import_from_the_wrong_level_of_the_directory_is_refused() {
     let mut dirs = MemberDirs::from_fixture("etcd");
-    for data in ["d/member", "d/member/snap", "d/member/wal", "."] {
+    for data in ["d/member/snap", "d/member/wal", "."] {
         dirs.data = data;
         dirs.assert_refuses("--migrate-from-etcd imported nothing").await;
     }

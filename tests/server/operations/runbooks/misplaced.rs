@@ -1,0 +1,70 @@
+//! A member's files that a move or a copy has left at the wrong level of the data directory.
+
+use test_support::member::Member;
+use test_support::namespaces::can_mount;
+
+use super::MemberDirs;
+use crate::helpers::KELSON;
+
+const MISPLACED: &str = "holds a member's files";
+
+#[tokio::test]
+async fn a_member_directory_at_the_wrong_level_is_refused() {
+    for (fixture, value) in
+        [("imported", "kelson"), ("release-imported", "kelson"), ("release-founded", "kelson"), ("etcd", "etcd")]
+    {
+        let mut dirs = MemberDirs::from_fixture(fixture);
+        dirs.data = "d/member";
+        dirs.assert_refuses(MISPLACED).await;
+        // `mv` renames its source if the target is missing, and nests it if the target exists.
+        dirs.data = "e";
+        dirs.sh("mv d/member e");
+        dirs.assert_refuses(MISPLACED).await;
+        dirs.sh("if $K check-config --data-dir e 2> error; then exit 1; fi; grep 'holds a member' error");
+        dirs.sh("mv e member; mkdir -p e/member; mv member e/member");
+        dirs.assert_refuses(MISPLACED).await;
+        dirs.data = "e/member";
+        dirs.assert_serves(Some(value), "found").await;
+    }
+}
+
+#[tokio::test]
+async fn misplaced_files_are_reported_instead_of_a_missing_wal_or_member() {
+    for wal in [None, Some("w")] {
+        let mut dirs = MemberDirs { wal, ..MemberDirs::new() }.with_snapshot().await;
+        dirs.data = "e";
+        dirs.sh("mkdir e; mv d e/member");
+        dirs.assert_refuses(MISPLACED).await;
+        dirs.sh("mv e d; mv d/member/member e; rm -r e/wal");
+        dirs.assert_refuses(MISPLACED).await;
+        dirs.sh("rm e/identity*; mv e member; mkdir e; mv member e");
+        dirs.data = "e/member";
+        // Without its identity, only the WAL shows that the directory is a member's.
+        if wal.is_none() {
+            dirs.assert_refuses(MISPLACED).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_unreadable_nested_member_directory_is_refused() {
+    if !can_mount() {
+        return;
+    }
+    let dirs = MemberDirs::new().with_snapshot().await;
+    // In a user namespace without a mapping, permissions also apply to root.
+    dirs.sh("mkdir -p e/member; mv d/member e/member; chmod 0 e/member/member
+        unshare --user $K check-config --data-dir e 2> error || failed=1
+        chmod 700 e/member/member; [ $failed ]; grep 'member/member.*Permission denied' error");
+}
+
+#[tokio::test]
+async fn an_empty_start_warns_of_a_member_in_a_subdirectory() {
+    let dirs = MemberDirs::new().with_snapshot().await;
+    dirs.sh("mkdir e; cp -a d e; mv d/member d/member.bak");
+    for (data, found) in [("e", "e/d/member"), ("d", "d/member.bak")] {
+        let member = Member::on_data_dir(KELSON, dirs.path(data)).started().await;
+        let log = member.log();
+        assert!(log.lines().any(|line| line.contains("warn") && line.contains(found)), "{log}");
+    }
+}
