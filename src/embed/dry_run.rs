@@ -5,7 +5,7 @@ use std::fs::{File, Metadata};
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
-use std::path::{Path, absolute};
+use std::path::{Path, PathBuf, absolute};
 
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
@@ -102,6 +102,11 @@ fn check_directories(config: &Config) -> io::Result<()> {
         if member.exists() {
             check_path("--data-dir", &data_dir::data_files_path(dir), can_use_directory)?;
         }
+        // A start creates these if they are missing, which a dangling link prevents.
+        let wal = config.wal_dir.is_none().then(|| member.join("log"));
+        for missing in wal.into_iter().chain([member.join("snap")]).filter(|path| path.is_symlink() && !path.exists()) {
+            check_path("--data-dir", &missing, can_create_directory)?;
+        }
     }
     for (flag, dir) in [
         ("--wal-dir", config.wal_dir.as_deref()),
@@ -170,7 +175,8 @@ fn check_path(subject: &str, path: &Path, check: fn(&Path) -> Result<(), String>
 }
 
 fn can_create_directory(path: &Path) -> Result<(), String> {
-    let path = absolute(path).map_err(|error| error.to_string())?;
+    // This drops a trailing slash, which would make `symlink_metadata` follow a link.
+    let path: PathBuf = absolute(path).map_err(|error| error.to_string())?.components().collect();
     let existing = path.ancestors().find(|path| path.symlink_metadata().is_ok()).unwrap_or(Path::new("/"));
     if !existing.is_dir() {
         return Err(format!("{} is not a directory", existing.display()));

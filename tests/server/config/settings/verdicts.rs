@@ -35,11 +35,17 @@ async fn check_config_fails_where_a_start_does() {
     fs::create_dir(root.join("bad-history/member/history")).unwrap();
     fs::create_dir(root.join("blocked")).unwrap();
     shell.write("blocked/fixtures", "");
-    fs::create_dir(root.join("unmounted")).unwrap();
-    std::os::unix::fs::symlink("missing/member", root.join("unmounted/member")).unwrap();
+    for link in ["unmounted/member", "no-log/member/log", "no-snap/member/snap"].map(|name| root.join(name)) {
+        fs::create_dir_all(link.parent().unwrap()).unwrap();
+        std::os::unix::fs::symlink("missing/target", link).unwrap();
+    }
     let cases = [
         ("--data-dir=blocked --peer-auto-tls", "blocked/fixtures/peer"),
         ("--data-dir=unmounted", "unmounted/member"),
+        ("--data-dir=no-log", "no-log/member/log"),
+        ("--data-dir=no-snap", "no-snap/member/snap"),
+        ("--data-dir=dangling/", "dangling/"),
+        ("--data-dir=other-wal --wal-dir=dangling/", "dangling/"),
         ("--data-dir=bad-wal", "bad-wal/member/log"),
         ("--data-dir=bad-wal --resync-from-peers", "bad-wal/member/log"),
         ("--data-dir=bad-state", "no intact state"),
