@@ -35,6 +35,8 @@ pub(super) fn check(config: &mut Config, needs_import: bool, clock: &Clock) -> R
     if is_first_start {
         missing_data::reject_nearby_data(config)?;
         warn_of_ignored_member(config);
+    } else {
+        warn_of_second_member(config);
     }
     if needs_discovery {
         discovery::check_settings(config)?;
@@ -58,6 +60,17 @@ fn warn_of_ignored_member(config: &Config) {
             found = %found.display(),
             "the data directory has no member, but a subdirectory has a member's files, which a start ignores: if \
              they should be served, stop this member and correct --data-dir"
+        );
+    }
+}
+
+/// This is no error, because the member in `member/` may be the one that the operator wants.
+fn warn_of_second_member(config: &Config) {
+    if let Some(found) = config.data_dir.as_ref().and_then(|dir| data_dir::find_misplaced_member(&RealDisk, dir)) {
+        tracing::warn!(
+            found = %found.display(),
+            "the data directory has the files of a second member, which a start ignores: if they should be served, \
+             stop this member and put them in place of member/. Otherwise move them elsewhere"
         );
     }
 }

@@ -3,8 +3,9 @@
 
 use std::path::{Path, PathBuf};
 
+use super::etcd_files::is_empty_file;
 use super::{Error, IDENTITY, MEMBER, Paths, Stage, is_segment, kind, lifecycle, list};
-use crate::storage::fs::{Disk, Kind, OpenMode};
+use crate::storage::fs::{Disk, Kind};
 
 /// Maximum number of entries that [`find_member_below`] examines.
 const ENTRIES_MAX: usize = 1000;
@@ -17,16 +18,20 @@ pub(super) fn reject(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
         // The service user cannot read a copy that root has made.
         list(disk, &nested)?;
     }
-    let Some(found) = [&paths.root, &nested].into_iter().find(|dir| holds_member_files(disk, dir)) else {
-        return Ok(());
-    };
+    let Some(found) = find_misplaced_member(disk, &paths.root) else { return Ok(()) };
     match lifecycle::read(disk, paths)? {
         // The cluster has already replaced this member's ID, and will send it the data.
         Some(Stage::Joining | Stage::Quarantining { .. }) => Ok(()),
         Some(Stage::Empty { .. } | Stage::Member { .. }) | None => {
-            Err(Error::Misplaced { found: found.clone(), expected: paths.member.clone() })
+            Err(Error::Misplaced { found, expected: paths.member.clone() })
         }
     }
+}
+
+/// Returns the directory one level above or below `member/` that has a member's files.
+pub fn find_misplaced_member(disk: &dyn Disk, data_dir: &Path) -> Option<PathBuf> {
+    let candidates = [data_dir.to_owned(), data_dir.join(MEMBER).join(MEMBER)];
+    candidates.into_iter().find(|dir| holds_member_files(disk, dir))
 }
 
 /// Returns a directory with a member's files that is, or is the `member/` of, a subdirectory of
@@ -37,13 +42,19 @@ pub fn find_member_below(disk: &dyn Disk, data_dir: &Path) -> Option<PathBuf> {
     dirs.flat_map(|dir| [dir.join(MEMBER), dir]).find(|dir| holds_member_files(disk, dir))
 }
 
-/// Returns true if `dir` has the entries of kelson's or etcd's `member/`. An entry that cannot be
-/// read is no evidence.
+/// Returns true if `dir` has the entries of kelson's or etcd's `member/`.
 fn holds_member_files(disk: &dyn Disk, dir: &Path) -> bool {
     let has = |name: &str, expected: Kind| disk.kind(&dir.join(name)).is_ok_and(|found| found == Some(expected));
     let has_identity = IDENTITY.iter().any(|name| has(name, Kind::File));
     let has_wal = disk.read_dir(&dir.join("log")).is_ok_and(|names| names.iter().any(|name| is_segment(name)));
-    let has_etcd_database = has("snap/db", Kind::File)
-        && disk.open(&dir.join("snap/db"), OpenMode::Read).and_then(|file| file.len()).is_ok_and(|len| len > 0);
-    has("state", Kind::Dir) && (has_identity || has_wal) || has_etcd_database
+    // An application that shares the directory may have a `state` and a `log` of its own.
+    let has_etcd_dir = has("snap", Kind::Dir) || has("wal", Kind::Dir);
+    let is_kelson = has_etcd_dir && has("state", Kind::Dir) && (has_identity || has_wal);
+    let database = dir.join("snap/db");
+    let is_etcd = match disk.kind(&database) {
+        Ok(found) => found == Some(Kind::File) && !is_empty_file(disk, &database),
+        // The service user cannot enter the directories of a copy that root has made.
+        Err(_) => has("snap", Kind::Dir) && has("wal", Kind::Dir),
+    };
+    is_kelson || is_etcd
 }

@@ -154,6 +154,10 @@ impl<'a> Survey<'a> {
         if self.is_importing() {
             return Ok(Contents::Etcd);
         }
+        // This comes first, because the errors below would advise giving up the misplaced data.
+        if !self.has_state && !self.has_identity() && !self.has_own_wal() && !self.etcd.has_database() {
+            misplaced::reject(self.disk, self.paths)?;
+        }
         // Without a WAL or state, leftover metadata files protect no data.
         let has_data = self.has_state || self.has_wal() && self.has_member() || has_segment(&self.unused_wal);
         if !has_data && !self.etcd.wals.is_empty() {
@@ -164,10 +168,6 @@ impl<'a> Survey<'a> {
                 Some(guard) => Err(Error::Superseded { member: member.clone(), guard: guard.clone() }),
                 None => Ok(Contents::Etcd),
             };
-        }
-        // This comes first, because the errors below would advise giving up the misplaced data.
-        if !self.has_state && !self.has_identity() && !self.has_own_wal() {
-            misplaced::reject(self.disk, self.paths)?;
         }
         if self.has_member() || has_data || self.has_wal() && self.has_state_dir {
             self.check_member(purpose)?;

@@ -68,3 +68,55 @@ async fn an_empty_start_warns_of_a_member_in_a_subdirectory() {
         assert!(log.lines().any(|line| line.contains("warn") && line.contains(found)), "{log}");
     }
 }
+
+#[tokio::test]
+async fn every_start_warns_of_a_member_that_was_moved_into_another() {
+    let dirs = MemberDirs::new().with_snapshot().await;
+    dirs.sh("$K snapshot restore s.db --data-dir e; mv d/member e/member");
+    let warnings = |member: &Member| member.log().matches("files of a second member").count();
+    let mut member = Member::on_data_dir(KELSON, dirs.path("e")).started().await;
+    assert!(warnings(&member) == 1 && member.log().contains("e/member/member"), "{}", member.log());
+    for (change, expected) in [("true", 1), ("rm -r e/member/member", 0)] {
+        member.kill();
+        dirs.sh(change);
+        member.restart();
+        member.ready().await;
+        assert_eq!(warnings(&member), expected, "{}", member.log());
+    }
+}
+
+#[test]
+fn an_unreadable_copy_of_etcds_files_is_refused() {
+    if !can_mount() {
+        return;
+    }
+    for unreadable in ["e/snap e/wal", "e/snap/db"] {
+        MemberDirs::from_fixture("etcd").sh(&format!(
+            "mv d/member e; chmod 0 {unreadable}
+            unshare --user $K check-config --data-dir e 2> error || failed=1
+            chmod 700 {unreadable}; [ $failed ]; grep 'holds a member' error"
+        ));
+    }
+}
+
+#[tokio::test]
+async fn misplaced_files_are_reported_although_the_wal_directory_has_etcds_wal() {
+    let mut dirs = MemberDirs { wal: Some("w"), ..MemberDirs::from_fixture("etcd") };
+    dirs.sh("mv d/member/wal w");
+    dirs.data = "d/member";
+    dirs.assert_refuses(MISPLACED).await;
+    // A stray copy does not matter while `member/` has the database.
+    dirs.sh("cp -a d/member/snap d; $K verify d --wal-dir w");
+    dirs.data = "d";
+    dirs.assert_serves(Some("etcd"), "imported").await;
+    dirs.sh("mv d/member e");
+    dirs.data = "e";
+    dirs.assert_refuses(MISPLACED).await;
+}
+
+#[tokio::test]
+async fn an_applications_own_state_and_log_are_not_a_member() {
+    let dirs = MemberDirs::new();
+    dirs.sh("mkdir -p d/state d/log; echo text > d/log/2027010416.log; echo text > d/identity");
+    dirs.assert_serves(None, "founded").await;
+}
