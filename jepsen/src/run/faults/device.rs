@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use super::Finding;
-use super::fixture::{Fixture, POLL_INTERVAL, paths_below};
+use super::fixture::{Fixture, POLL_INTERVAL, evict_from_page_cache};
 use crate::target::Template;
 
 /// Free space at the start of the full-disk scenario, in bytes.
@@ -238,11 +238,7 @@ pub async fn cold_log(template: &Template, log: PathBuf) -> anyhow::Result<Findi
     let mut fixture = Fixture::new(template, log, true)?;
     let client = fixture.start_healthy().await?;
     fixture.put_acknowledged(&client, COLD_PUTS, 1_000_000).await?;
-    for path in paths_below(&fixture.data_dir().join("member/log")) {
-        // A segment that was being preallocated may have been renamed since the listing.
-        let Ok(file) = std::fs::File::open(path) else { continue };
-        rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?;
-    }
+    evict_from_page_cache(&fixture.data_dir().join("member/log"))?;
     let revision = client.head().await?;
     fixture.fs()?.faults(|faults| faults.slow_read = Some(COLD_READ));
     let (started, mut longest) = (Instant::now(), Duration::ZERO);

@@ -271,6 +271,16 @@ pub fn paths_below(dir: &Path) -> Vec<PathBuf> {
     entries.flat_map(|path| [paths_below(&path), vec![path]].concat()).collect()
 }
 
+/// Makes the next reads of the files below `dir` go to the disk.
+pub fn evict_from_page_cache(dir: &Path) -> anyhow::Result<()> {
+    for path in paths_below(dir) {
+        // A segment that was being preallocated may have been renamed since the listing.
+        let Ok(file) = std::fs::File::open(path) else { continue };
+        rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?;
+    }
+    Ok(())
+}
+
 /// Returns the log lines that mention a file.
 pub fn lines_about(log: &str, name: &str) -> String {
     log.lines().filter(|line| line.contains(name)).collect::<Vec<_>>().join(" | ")

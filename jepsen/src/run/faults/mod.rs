@@ -101,6 +101,8 @@ pub enum FaultScenario {
     FirstStartKilled,
     /// A learner needs WAL entries from a disk whose reads take seconds.
     ColdLog,
+    /// The leader applies a transaction whose comparison needs a disk read that takes seconds.
+    ColdValue,
     /// A member with a password in its environment waits for two peers that never start.
     WaitsInWords,
     /// Unusual puts: gzip-encoded, with an odd `:authority`, sent by GET, or with an expired
@@ -116,7 +118,7 @@ pub enum FaultScenario {
 
 impl FaultScenario {
     /// All scenarios.
-    pub const ALL: [Self; 31] = [
+    pub const ALL: [Self; 32] = [
         Self::FullDisk,
         Self::OneFailedSync,
         Self::AllSyncsFail,
@@ -143,6 +145,7 @@ impl FaultScenario {
         Self::RottenForLearner,
         Self::FirstStartKilled,
         Self::ColdLog,
+        Self::ColdValue,
         Self::WaitsInWords,
         Self::OddRequests,
         Self::EmptyHash,
@@ -179,6 +182,7 @@ impl FaultScenario {
             Self::RottenForLearner => "rotten-for-learner",
             Self::FirstStartKilled => "first-start-killed",
             Self::ColdLog => "cold-log",
+            Self::ColdValue => "cold-value",
             Self::WaitsInWords => "waits-in-words",
             Self::OddRequests => "odd-requests",
             Self::EmptyHash => "empty-hash",
@@ -222,6 +226,7 @@ impl FaultScenario {
             Self::RottenForLearner => "the learner receives only an intact snapshot",
             Self::FirstStartKilled => "the next start finds no corrupt files",
             Self::ColdLog => "slow WAL reads do not block clients",
+            Self::ColdValue => "the transaction succeeds, and causes no election",
             Self::WaitsInWords => "the log names the missing members and does not contain the password",
             Self::OddRequests => "the server applies exactly the requests that grpc-go would accept",
             Self::EmptyHash => "HashKV matches etcd 3.7.3",
@@ -259,6 +264,7 @@ impl FaultScenario {
             Self::RottenForLearner => snapshots::corrupt_for_learner(template, log).await,
             Self::FirstStartKilled => start::killed(template, log).await,
             Self::ColdLog => device::cold_log(template, log).await,
+            Self::ColdValue => three_members::cold_value(template, log).await,
             Self::WaitsInWords => start::logs_while_waiting(template, log).await,
             Self::OddRequests => requests::edge_cases(template, log).await,
             Self::EmptyHash => hash::empty_store(template, log).await,

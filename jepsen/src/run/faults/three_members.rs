@@ -1,5 +1,5 @@
-//! Three-member scenarios: a shared disk that stalls, as on a single virtual machine, and a paused
-//! leader.
+//! Three-member scenarios: a shared disk that stalls, as on a single virtual machine, a leader whose
+//! disk reads are slow, and a paused leader.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -11,11 +11,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Endpoint;
 
 use super::Finding;
-use super::fixture::START_MAX;
+use super::fixture::{START_MAX, evict_from_page_cache};
 use crate::chaosfs::{ChaosFs, Directories};
 use crate::client::Client;
 use crate::history::{Action, Outcome, Value};
 use crate::proto::etcdserverpb as pb;
+use crate::proto::etcdserverpb::kv_client::KvClient;
 use crate::proto::etcdserverpb::lease_client::LeaseClient;
 use crate::target::{Launch, Server, Template};
 
@@ -26,6 +27,11 @@ const HANG: Duration = Duration::from_millis(1500);
 const HANGS: Duration = Duration::from_secs(10);
 const PUT_INTERVAL: Duration = Duration::from_millis(100);
 const PUT_DEADLINE: Duration = Duration::from_secs(15);
+/// Latency of each read from the slow disk: longer than any election timeout, and within the
+/// server's request timeout.
+const COLD_READ: Duration = Duration::from_secs(4);
+const COLD_KEY: &str = "cold";
+const COLD_VALUE: &str = "a value that only the disk has";
 /// Number of leases. Each is renewed on its own connection to the paused leader.
 const LEASES: i64 = 50;
 const TTL: Duration = Duration::from_secs(10);
@@ -35,14 +41,17 @@ const SLEEP: Duration = Duration::from_secs(6);
 /// The leases are checked this long before they may expire.
 const MARGIN: Duration = Duration::from_millis(1500);
 
+fn three_of(template: &Template) -> anyhow::Result<[Template; 3]> {
+    Ok([template.clone(), template.on_other_ports()?, template.on_other_ports()?])
+}
+
 /// Starts three members with their data under `dir`.
-fn start_three(template: &Template, dir: &Path, log: &Path) -> anyhow::Result<Vec<Server>> {
+fn start_three(templates: &[Template; 3], dir: &Path, log: &Path) -> anyhow::Result<Vec<Server>> {
     let names = ["a", "b", "c"];
-    let templates = [template.clone(), template.on_other_ports()?, template.on_other_ports()?];
     let peer_url = |of: &Template| format!("http://127.0.0.1:{}", of.port + 1);
-    let all: Vec<_> = names.iter().zip(&templates).map(|(name, one)| format!("{name}={}", peer_url(one))).collect();
+    let all: Vec<_> = names.iter().zip(templates).map(|(name, one)| format!("{name}={}", peer_url(one))).collect();
     let mut servers = Vec::new();
-    for (name, one) in names.iter().zip(&templates) {
+    for (name, one) in names.iter().zip(templates) {
         let launch = Launch {
             name: (*name).to_owned(),
             client_url: one.url(),
@@ -59,7 +68,7 @@ fn start_three(template: &Template, dir: &Path, log: &Path) -> anyhow::Result<Ve
 pub async fn hung_disk(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let dir = tempfile::Builder::new().prefix("jepsen-").tempdir()?;
     let fs = ChaosFs::mount(dir.path(), Directories::Journal)?;
-    let mut servers = start_three(template, dir.path(), &log)?;
+    let mut servers = start_three(&three_of(template)?, dir.path(), &log)?;
     let finding = judge(&fs, &mut servers).await;
     fs.faults(|faults| faults.slow_sync = None);
     for server in &mut servers {
@@ -109,9 +118,89 @@ async fn put(client: Client, operation: u64) -> bool {
     matches!(client.perform(&action).await, Outcome::Acknowledged(_))
 }
 
+/// The disk makes one entry slow to apply, so the result does not depend on the host's speed.
+pub async fn cold_value(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+    let dir = tempfile::Builder::new().prefix("jepsen-").tempdir()?;
+    let fs = ChaosFs::mount(dir.path(), Directories::Journal)?;
+    let templates = three_of(template)?;
+    // After a restart, the members have the value only on disk.
+    store_value_and_stop(start_three(&templates, dir.path(), &log)?).await?;
+    let mut servers = start_three(&templates, dir.path(), &log)?;
+    let finding = compare_cold_value(&fs, dir.path(), &mut servers).await;
+    fs.faults(|faults| faults.slow_read = None);
+    for server in &mut servers {
+        server.kill(|| fs.drop_held_syncs())?;
+    }
+    finding
+}
+
+async fn store_value_and_stop(mut servers: Vec<Server>) -> anyhow::Result<()> {
+    servers[0].ready(START_MAX).await?;
+    let mut kv = KvClient::new(Client::channel(servers[0].url(), None, PUT_DEADLINE)?);
+    kv.put(pb::PutRequest { key: COLD_KEY.into(), value: COLD_VALUE.into(), ..Default::default() }).await?;
+    // The linearizable read of `ready` proves that a member has applied the put.
+    for server in &mut servers {
+        server.ready(START_MAX).await?;
+    }
+    for server in &servers {
+        server.terminate()?;
+    }
+    for server in &mut servers {
+        server.wait_exit(START_MAX).await?.context("a member is still running after SIGTERM")?;
+    }
+    Ok(())
+}
+
+async fn compare_cold_value(fs: &ChaosFs, dir: &Path, servers: &mut [Server]) -> anyhow::Result<Finding> {
+    let (mut leader, mut follower) = (None, None);
+    for server in servers {
+        let client = server.ready(START_MAX).await?.with_deadline(PUT_DEADLINE);
+        let mut kv = KvClient::new(Client::channel(server.url(), None, PUT_DEADLINE)?);
+        let status = client.member_status().await?;
+        if status.leader == status.member {
+            leader = Some((kv, status.term));
+        } else {
+            // A follower that has cached the value stays free to notice missing heartbeats.
+            kv.range(pb::RangeRequest { key: COLD_KEY.into(), ..Default::default() }).await?;
+            follower = Some(client);
+        }
+    }
+    let ((mut leader, before), follower) = leader.zip(follower).context("the cluster has no leader")?;
+    evict_from_page_cache(dir)?;
+    fs.faults(|faults| faults.slow_read = Some(COLD_READ));
+    let sent = Instant::now();
+    let response = leader.txn(put_if_cold_value()).await;
+    let (took, reads) = (sent.elapsed(), fs.counters().faults_hit);
+    let after = follower.member_status().await?.term;
+    let succeeded = response.is_ok_and(|response| response.into_inner().succeeded);
+    let how = format!(
+        "{reads} disk reads took {COLD_READ:?} each; the transaction took {took:.1?}; succeeded: {succeeded}; term \
+         {before} before, {after} after"
+    );
+    Ok(match (reads > 0 && took >= COLD_READ, succeeded && after == before) {
+        (false, _) => Finding::inconclusive(how),
+        (true, true) => Finding::valid(how),
+        (true, false) => Finding::invalid(how),
+    })
+}
+
+/// Returns a transaction that every member applies, and that needs the value to do so.
+fn put_if_cold_value() -> pb::TxnRequest {
+    let compare = pb::Compare {
+        result: pb::compare::CompareResult::Equal.into(),
+        target: pb::compare::CompareTarget::Value.into(),
+        key: COLD_KEY.into(),
+        target_union: Some(pb::compare::TargetUnion::Value(COLD_VALUE.into())),
+        ..Default::default()
+    };
+    let put = pb::PutRequest { key: "compared".into(), ..Default::default() };
+    let put = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
+    pb::TxnRequest { compare: vec![compare], success: vec![put], failure: Vec::new() }
+}
+
 pub async fn paused_leader_leases(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let dir = tempfile::Builder::new().prefix("jepsen-").tempdir()?;
-    let mut servers = start_three(template, dir.path(), &log)?;
+    let mut servers = start_three(&three_of(template)?, dir.path(), &log)?;
     let (mut leader, mut follower) = (None, None);
     for server in &mut servers {
         let client = server.ready(START_MAX).await?.with_deadline(PUT_DEADLINE);

@@ -164,8 +164,7 @@ fn mutants() -> Vec<Case> {
         mutant("deaf-until-ready", &plans::STOPPED_ALONE, &["faults/stopped-alone"]),
         mutant("stranger-believed", &plans::STRANGERS, &["calm", "liveness", "members"]),
         mutant("removed-by-anyone", &plans::IMPOSTOR, &["liveness/broken: ended by itself"]),
-        // Only the `compares` attack is expensive to apply, and this seed includes it.
-        Case { seed: 2, ..mutant("long-work-in-place", &plans::LONG_WORK, &["calm", "served"]) },
+        mutant("long-work-in-place", &plans::COLD_VALUE, &["faults/cold-value"]),
         // The seed picks the attacks, and not all of them request enough data. Each of the five
         // seeds from this one includes `unread-lists`.
         Case { seed: 889, ..mutant("unread-uncounted", &plans::UNREAD, &["liveness/broken: too much memory"]) },

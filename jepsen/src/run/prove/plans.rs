@@ -340,6 +340,10 @@ pub static FIRST_START_KILLED: Plan = Plan {
 /// WAL reads from a slow disk. Not for etcd, which keeps the Raft log in memory.
 pub static COLD_LOG: Plan =
     Plan { for_etcd: false, ..on_kelson_and_etcd("cold-log", Shape::Faults(&[FaultScenario::ColdLog])) };
+/// An entry that waits for a slow disk while it is applied. Not for etcd, whose mapped database stays
+/// in the page cache.
+pub static COLD_VALUE: Plan =
+    Plan { for_etcd: false, ..on_kelson_and_etcd("cold-value", Shape::Faults(&[FaultScenario::ColdValue])) };
 /// The log output of a member that waits for its peers. Not for etcd, which logs the password.
 pub static WAITS_IN_WORDS: Plan =
     Plan { for_etcd: false, ..on_kelson_and_etcd("waits-in-words", Shape::Faults(&[FaultScenario::WaitsInWords])) };
@@ -394,7 +398,7 @@ pub static HOSTILE: Plan = Plan {
         }),
     )
 };
-/// Clients that send expensive requests. The election timeout is short, so that applying one of
+/// Clients that send expensive requests. The election timeout is short, so that serving one of
 /// them outlasts it.
 pub static LONG_WORK: Plan = Plan {
     arguments: &["--heartbeat-interval=20", "--election-timeout=200"],
@@ -583,6 +587,7 @@ pub static KNOWN_GOOD: &[&Plan] = &[
     &ROTTEN_FOR_LEARNER,
     &FIRST_START_KILLED,
     &COLD_LOG,
+    &COLD_VALUE,
     &WAITS_IN_WORDS,
     &ODD_REQUESTS,
     &EMPTY_HASH,
