@@ -39,6 +39,7 @@ pub async fn there_and_back(fixture: &mut Fixture) -> anyhow::Result<()> {
     fixture.start_replicator()?;
     fixture.catch_up().await?;
     fixture.router.route(vec![proxy]);
+    let mut was_late = false;
     for is_interrupted in [false, true] {
         for side in [TARGET, SOURCE] {
             if is_interrupted {
@@ -51,7 +52,7 @@ pub async fn there_and_back(fixture: &mut Fixture) -> anyhow::Result<()> {
             fixture.catch_up().await?;
             let window = fixture.windows.open(CUTOVER, &[]);
             if is_interrupted {
-                interrupt_switch(fixture, side).await?;
+                was_late = interrupt_switch(fixture, side, was_late).await?;
             }
             switch(fixture, side).await?;
             fixture.windows.close(window, format!("only the {} takes writes", SIDE_NAMES[side]));
@@ -84,8 +85,9 @@ async fn switch(fixture: &mut Fixture, side: usize) -> anyhow::Result<()> {
     anyhow::bail!("the switch to the {} was refused {ATTEMPTS_MAX} times: {log}", SIDE_NAMES[side])
 }
 
-/// Kills `kelson migrate` after it has frozen the old side, and restarts it.
-async fn interrupt_switch(fixture: &mut Fixture, side: usize) -> anyhow::Result<()> {
+/// Kills `kelson migrate` after it has frozen the old side, and restarts it. Returns true if the
+/// kill came after the switch had ended. If the previous one `was_late`, this one is sent at once.
+async fn interrupt_switch(fixture: &mut Fixture, side: usize, was_late: bool) -> anyhow::Result<bool> {
     let old = if side == TARGET { SOURCE } else { TARGET };
     let arguments = switch_arguments(fixture, side);
     let mut command = fixture.spawn(&arguments)?;
@@ -98,7 +100,7 @@ async fn interrupt_switch(fixture: &mut Fixture, side: usize) -> anyhow::Result<
         fixture.tick(&wait).await?;
     }
     // Short delays hit the hold on a fast host, and long ones reach its last steps on a slow host.
-    let limit_ms = *fixture.rng.pick(&[1, 30, 200]);
+    let limit_ms = if was_late { 1 } else { *fixture.rng.pick(&[1, 30, 200]) };
     fixture.pause(limit_ms).await?;
     let window = fixture.windows.open(KILL_SWITCH, &[]);
     let is_switching = command.ended()?.is_none();
@@ -112,7 +114,7 @@ async fn interrupt_switch(fixture: &mut Fixture, side: usize) -> anyhow::Result<
     let evidence =
         format!("after a kill in the switch to the {}, the {} serves", SIDE_NAMES[side], SIDE_NAMES[writable]);
     fixture.windows.close_with(window, evidence, is_switching.into());
-    Ok(())
+    Ok(!is_switching)
 }
 
 async fn expect_writable(fixture: &mut Fixture, side: usize) -> anyhow::Result<()> {
