@@ -48,8 +48,8 @@ fn holds_member_files(disk: &dyn Disk, dir: &Path) -> bool {
     let has_identity = IDENTITY.iter().any(|name| has(name, Kind::File));
     let has_wal = disk.read_dir(&dir.join("log")).is_ok_and(|names| names.iter().any(|name| is_segment(name)));
     // An application that shares the directory may have a `state` and a `log` of its own.
-    let has_etcd_dir = has("snap", Kind::Dir) || has("wal", Kind::Dir);
-    let is_kelson = has_etcd_dir && has("state", Kind::Dir) && (has_identity || has_wal);
+    let has_member_dir = ["snap", "wal", "state/data"].iter().any(|name| has(name, Kind::Dir));
+    let is_kelson = has_member_dir && has("state", Kind::Dir) && (has_identity || has_wal);
     let database = dir.join("snap/db");
     let is_etcd = match disk.kind(&database) {
         Ok(found) => found == Some(Kind::File) && !is_empty_file(disk, &database),

@@ -120,3 +120,10 @@ async fn an_applications_own_state_and_log_are_not_a_member() {
     dirs.sh("mkdir -p d/state d/log; echo text > d/log/2027010416.log; echo text > d/identity");
     dirs.assert_serves(None, "founded").await;
 }
+
+#[tokio::test]
+async fn a_misplaced_member_without_etcds_directories_is_refused() {
+    let dirs = MemberDirs::new().with_snapshot().await;
+    dirs.sh("mv d/member e; rm -r e/snap e/wal
+        if $K check-config --data-dir e 2> error; then exit 1; fi; grep 'holds a member' error");
+}
