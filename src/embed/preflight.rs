@@ -55,11 +55,11 @@ pub(super) fn check(config: &mut Config, needs_import: bool, clock: &Clock) -> R
 }
 
 fn warn_of_ignored_member(config: &Config) {
-    if let Some(found) = config.data_dir.as_ref().and_then(|dir| data_dir::find_member_below(&RealDisk, dir)) {
+    if let Some(found) = config.data_dir.as_ref().and_then(|dir| data_dir::find_member_nearby(&RealDisk, dir)) {
         tracing::warn!(
             found = %found.display(),
-            "the data directory has no member, but a subdirectory has a member's files, which a start ignores: if \
-             they should be served, stop this member and correct --data-dir"
+            "the data directory has no member, but a directory near it has a member's files, which a start ignores: \
+             if they should be served, stop this member and correct --data-dir"
         );
     }
 }

@@ -4,11 +4,15 @@
 use std::path::{Path, PathBuf};
 
 use super::etcd_files::is_empty_file;
-use super::{Error, IDENTITY, MEMBER, Paths, Stage, is_segment, kind, lifecycle, list};
+use super::pairing::Labels;
+use super::quarantine::QUARANTINE_PREFIX;
+use super::{Error, IDENTITY, MEMBER, Paths, Stage, is_same_dir, is_segment, kind, lifecycle, list};
 use crate::storage::fs::{Disk, Kind};
 
-/// Maximum number of entries that [`find_member_below`] examines.
-const ENTRIES_MAX: usize = 1000;
+/// Maximum number of subdirectories that [`find_member_nearby`] examines in one directory.
+const SUBDIRECTORIES_MAX: usize = 1000;
+/// Number of directories above the data directory that [`find_member_nearby`] examines.
+const PARENTS_MAX: usize = 2;
 
 /// Rejects a data directory that has a member's files one level above or below `member/`. `mv`
 /// renames `member/` if its target is missing, and nests it if the target exists.
@@ -28,33 +32,74 @@ pub(super) fn reject(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
     }
 }
 
-/// Returns the directory one level above or below `member/` that has a member's files.
+/// Returns the directory one level above or below `member/` that has a member's files. A
+/// `member/member` that cannot be listed counts as one.
 pub fn find_misplaced_member(disk: &dyn Disk, data_dir: &Path) -> Option<PathBuf> {
-    let candidates = [data_dir.to_owned(), data_dir.join(MEMBER).join(MEMBER)];
-    candidates.into_iter().find(|dir| holds_member_files(disk, dir))
+    let member = data_dir.join(MEMBER);
+    let nested = member.join(MEMBER);
+    let is_unreadable = |dir: &Path| has_kind(disk, dir, Kind::Dir) && disk.read_dir(dir).is_err();
+    [data_dir, &nested]
+        .into_iter()
+        // A link can make either of them another name of `member/`.
+        .filter(|dir| !is_same_dir(dir, &member))
+        .find(|dir| holds_member_files(disk, dir) || *dir == nested && is_unreadable(dir))
+        .map(Path::to_owned)
 }
 
-/// Returns a directory with a member's files that is, or is the `member/` of, a subdirectory of
-/// `data_dir`. This does not prove a mistake, because an operator may keep an old copy there.
-pub fn find_member_below(disk: &dyn Disk, data_dir: &Path) -> Option<PathBuf> {
-    let names = disk.read_dir(data_dir).ok()?;
-    let dirs = names.iter().filter(|name| *name != MEMBER).take(ENTRIES_MAX).map(|name| data_dir.join(name));
-    dirs.flat_map(|dir| [dir.join(MEMBER), dir]).find(|dir| holds_member_files(disk, dir))
+/// Returns a directory with a member's files near `data_dir`: a subdirectory of `data_dir` or of
+/// its `member/`, the `member/` of such a subdirectory, or the `member/` of a parent. This does not
+/// prove a mistake, because an operator may keep an old copy or another member there.
+pub fn find_member_nearby(disk: &dyn Disk, data_dir: &Path) -> Option<PathBuf> {
+    let member = data_dir.join(MEMBER);
+    let subdirectories = [data_dir, &member].into_iter().flat_map(|dir| subdirectories(disk, dir));
+    let below = subdirectories.flat_map(|dir| [dir.join(MEMBER), dir]);
+    let absolute = std::path::absolute(data_dir).unwrap_or_default();
+    let above = absolute.ancestors().skip(1).take(PARENTS_MAX).map(|dir| dir.join(MEMBER));
+    below.chain(above).find(|dir| holds_member_files(disk, dir))
+}
+
+/// Returns the subdirectories of `dir`, except for `member/` and quarantined members.
+fn subdirectories(disk: &dyn Disk, dir: &Path) -> Vec<PathBuf> {
+    let names = disk.read_dir(dir).unwrap_or_default();
+    names
+        .iter()
+        .filter(|name| *name != MEMBER && !name.starts_with(QUARANTINE_PREFIX))
+        .map(|name| dir.join(name))
+        .filter(|path| has_kind(disk, path, Kind::Dir))
+        .take(SUBDIRECTORIES_MAX)
+        .collect()
 }
 
 /// Returns true if `dir` has the entries of kelson's or etcd's `member/`.
 fn holds_member_files(disk: &dyn Disk, dir: &Path) -> bool {
-    let has = |name: &str, expected: Kind| disk.kind(&dir.join(name)).is_ok_and(|found| found == Some(expected));
-    let has_identity = IDENTITY.iter().any(|name| has(name, Kind::File));
-    let has_wal = disk.read_dir(&dir.join("log")).is_ok_and(|names| names.iter().any(|name| is_segment(name)));
-    // An application that shares the directory may have a `state` and a `log` of its own.
-    let has_member_dir = ["snap", "wal", "state/data"].iter().any(|name| has(name, Kind::Dir));
-    let is_kelson = has_member_dir && has("state", Kind::Dir) && (has_identity || has_wal);
+    holds_kelson_files(disk, dir) || holds_etcd_database(disk, dir)
+}
+
+/// An application that shares the directory may have a `state` and a `log` of its own, so those
+/// names alone are no evidence.
+fn holds_kelson_files(disk: &dyn Disk, dir: &Path) -> bool {
+    let has_dir = |name: &str| has_kind(disk, &dir.join(name), Kind::Dir);
+    let names_in = |dir: &Path| disk.read_dir(dir).unwrap_or_default();
+    let has_wal = names_in(&dir.join("log")).iter().any(|name| is_segment(name));
+    if !has_wal && !has_dir("state") {
+        return false;
+    }
+    let is_labelled = Labels::parse(&names_in(dir), &[], &names_in(&dir.join("state"))).incarnation().is_some();
+    // Layout 1 may predate the labels, and a copy may have omitted them because they are empty.
+    let has_identity = IDENTITY.iter().any(|name| has_kind(disk, &dir.join(name), Kind::File));
+    let is_layout_1 = has_dir("state/snapshot") && (has_identity || has_wal);
+    is_labelled || is_layout_1 || has_dir("state/data") && has_identity
+}
+
+fn holds_etcd_database(disk: &dyn Disk, dir: &Path) -> bool {
     let database = dir.join("snap/db");
-    let is_etcd = match disk.kind(&database) {
+    match disk.kind(&database) {
         Ok(found) => found == Some(Kind::File) && !is_empty_file(disk, &database),
         // The service user cannot enter the directories of a copy that root has made.
-        Err(_) => has("snap", Kind::Dir) && has("wal", Kind::Dir),
-    };
-    is_kelson || is_etcd
+        Err(_) => has_kind(disk, &dir.join("snap"), Kind::Dir),
+    }
+}
+
+fn has_kind(disk: &dyn Disk, path: &Path, expected: Kind) -> bool {
+    disk.kind(path).is_ok_and(|found| found == Some(expected))
 }

@@ -76,7 +76,7 @@ pub use self::filling::{
 pub use self::keys::check_keys;
 pub use self::leftovers::list_leftovers;
 pub use self::lifecycle::{Lifecycle, Stage};
-pub use self::misplaced::{find_member_below, find_misplaced_member};
+pub use self::misplaced::{find_member_nearby, find_misplaced_member};
 pub use self::survey::{Contents, check_wal_writable, classify, is_restoring};
 pub use self::takeover::Takeover;
 pub use self::volumes::Volumes;

@@ -39,10 +39,7 @@ async fn misplaced_files_are_reported_instead_of_a_missing_wal_or_member() {
         dirs.assert_refuses(MISPLACED).await;
         dirs.sh("rm e/identity*; mv e member; mkdir e; mv member e");
         dirs.data = "e/member";
-        // Without its identity, only the WAL shows that the directory is a member's.
-        if wal.is_none() {
-            dirs.assert_refuses(MISPLACED).await;
-        }
+        dirs.assert_refuses(MISPLACED).await;
     }
 }
 
@@ -59,10 +56,18 @@ async fn an_unreadable_nested_member_directory_is_refused() {
 }
 
 #[tokio::test]
-async fn an_empty_start_warns_of_a_member_in_a_subdirectory() {
+async fn an_empty_start_warns_of_a_member_nearby() {
     let dirs = MemberDirs::new().with_snapshot().await;
-    dirs.sh("mkdir e; cp -a d e; mv d/member d/member.bak");
-    for (data, found) in [("e", "e/d/member"), ("d", "d/member.bak")] {
+    dirs.sh("mkdir -p e f/member g/member; cp -a d e; cp -a d f/member; cp -a d/member g/member/old
+        cp -a d h; cp -a d i; mv d/member d/member.bak; seq -f d/backup-%g.db 1000 | xargs touch");
+    for (data, found) in [
+        ("e", "e/d/member"),
+        ("d", "d/member.bak"),
+        ("f", "f/member/d/member"),
+        ("g", "g/member/old"),
+        ("h/data", "h/member"),
+        ("i/member/state", "i/member\""),
+    ] {
         let member = Member::on_data_dir(KELSON, dirs.path(data)).started().await;
         let log = member.log();
         assert!(log.lines().any(|line| line.contains("warn") && line.contains(found)), "{log}");
@@ -85,14 +90,36 @@ async fn every_start_warns_of_a_member_that_was_moved_into_another() {
     }
 }
 
+#[tokio::test]
+async fn a_start_warns_of_an_unreadable_second_member() {
+    if !can_mount() {
+        return;
+    }
+    let dirs = MemberDirs::new().with_snapshot().await;
+    // The start fails after the warning, at the missing key.
+    dirs.sh("$K snapshot restore s.db --data-dir e; mv d/member e/member; chmod 0 e/member/member
+        unshare --user $K --data-dir e --auth-token jwt,priv-key=missing,sign-method=RS256 2> log || true
+        chmod 700 e/member/member; cat log >&2; grep 'files of a second member.*e/member/member' log");
+}
+
+#[tokio::test]
+async fn a_link_to_the_member_is_not_a_second_member() {
+    let dirs = MemberDirs::new().with_snapshot().await;
+    dirs.sh("cp -a d/member e; ln -s . e/member; ln -s . d/member/member");
+    for data in ["d", "e"] {
+        let member = Member::on_data_dir(KELSON, dirs.path(data)).started().await;
+        assert!(!member.log().contains("second member"), "{}", member.log());
+    }
+}
+
 #[test]
 fn an_unreadable_copy_of_etcds_files_is_refused() {
     if !can_mount() {
         return;
     }
-    for unreadable in ["e/snap e/wal", "e/snap/db"] {
+    for (change, unreadable) in [("true", "e/snap e/wal"), ("true", "e/snap/db"), ("mv e/wal w", "e/snap")] {
         MemberDirs::from_fixture("etcd").sh(&format!(
-            "mv d/member e; chmod 0 {unreadable}
+            "mv d/member e; {change}; chmod 0 {unreadable}
             unshare --user $K check-config --data-dir e 2> error || failed=1
             chmod 700 {unreadable}; [ $failed ]; grep 'holds a member' error"
         ));
@@ -116,14 +143,20 @@ async fn misplaced_files_are_reported_although_the_wal_directory_has_etcds_wal()
 
 #[tokio::test]
 async fn an_applications_own_state_and_log_are_not_a_member() {
-    let dirs = MemberDirs::new();
-    dirs.sh("mkdir -p d/state d/log; echo text > d/log/2027010416.log; echo text > d/identity");
-    dirs.assert_serves(None, "founded").await;
+    for (wal, more) in [(None, "echo text > d/identity"), (None, "mkdir d/state/data"), (Some("d/wal"), "true")] {
+        let dirs = MemberDirs { wal, ..MemberDirs::new() };
+        dirs.sh(&format!("mkdir -p d/state d/log; echo text > d/log/2027010416.log; {more}"));
+        dirs.assert_serves(None, "founded").await;
+    }
 }
 
 #[tokio::test]
-async fn a_misplaced_member_without_etcds_directories_is_refused() {
+async fn an_incomplete_misplaced_member_is_refused() {
     let dirs = MemberDirs::new().with_snapshot().await;
-    dirs.sh("mv d/member e; rm -r e/snap e/wal
-        if $K check-config --data-dir e 2> error; then exit 1; fi; grep 'holds a member' error");
+    for loss in ["rm -r e/snap e/wal", "rm -r e/state", "rm -r e/log e/identity*", "find e -type f -empty -delete"] {
+        dirs.sh(&format!(
+            "rm -rf e; cp -a d/member e; {loss}
+            if $K check-config --data-dir e 2> error; then exit 1; fi; grep 'holds a member' error"
+        ));
+    }
 }
