@@ -139,6 +139,8 @@ async fn completely_full_disk_recovers_after_a_delete_and_a_compaction() {
 #[tokio::test]
 async fn keys_without_values_fill_the_disk_and_can_all_be_deleted() {
     const KEY_BYTES: usize = 4096;
+    /// Leaves less than the reserve, but enough for the ballast.
+    const FILLER_BYTES_MIN: u64 = 9 << 20;
     if !can_mount() {
         return;
     }
@@ -159,8 +161,12 @@ async fn keys_without_values_fill_the_disk_and_can_all_be_deleted() {
     }
     assert!(!member.log().contains("raising alarm"), "{}", member.log());
 
-    let mut filler = fs::File::create(mounted_data(&member).with_file_name("filler")).unwrap();
-    io::copy(&mut io::repeat(1).take(64 << 20), &mut filler).unwrap_err();
+    let filler = fs::File::create(mounted_data(&member).with_file_name("filler")).unwrap();
+    let append = |bytes: u64| io::copy(&mut io::repeat(1).take(bytes), &mut &filler);
+    append(64 << 20).unwrap_err();
+    // The member may still purge enough WAL to restore its reserve, so the filler takes that too.
+    let missing_bytes = || FILLER_BYTES_MIN.saturating_sub(filler.metadata().unwrap().len());
+    until("the filler has its size", async || append(missing_bytes()).is_ok()).await;
     until("the alarm is raised", async || member.log().contains("raising alarm")).await;
     until("the delete succeeds", async || member.client().kv(0).delete_range(delete("0", "1")).await.is_ok()).await;
     let revision = compact(&member).await;
