@@ -296,7 +296,9 @@ fn open_segment(disk: &dyn Disk, dir: &Path, number: u32, cipher: Option<&Cipher
             format!("the header belongs to segment {}, which does not match the file name", header.segment),
         ));
     }
-    if header.bytes > u64::from(u32::MAX) {
+    // Tail pages are written with direct I/O, at offsets that follow from the size.
+    let is_misaligned = header.has_tail_pages() && !header.bytes.is_multiple_of(PAGE_BYTES as u64);
+    if header.bytes > u64::from(u32::MAX) || is_misaligned {
         return Err(corrupt_at(&path, 0, format!("the header has an invalid file size of {} bytes", header.bytes)));
     }
     if len < header.bytes {
