@@ -152,8 +152,10 @@ impl super::StoreData {
             let previous = previous.unwrap_or_default();
             sizes.live_bytes -= u64::from(previous.size);
             sizes.history_bytes += u64::from(previous.size);
-            if previous.lease != version.lease {
-                leases.move_key(key, previous.lease, version.lease);
+            // Only live keys are attached, whatever lease a file gives for a tombstone.
+            let lease = if version.is_tombstone { 0 } else { version.lease };
+            if previous.lease != lease {
+                leases.move_key(key, previous.lease, lease);
             }
             version
         });
