@@ -318,9 +318,12 @@ fn with_next_sequence(proposal: Bytes, inputs: u64) -> Bytes {
     bytes.into()
 }
 
-/// Disables auth and disarms alarms, which would reject all further inputs. Periodically checks
-/// that the member still accepts writes.
+/// Ends replica mode, disables auth and disarms alarms, which would reject all further inputs.
+/// Periodically checks that the member still accepts writes.
 pub async fn check(node: &Node, inputs: u64) {
+    if node.store().is_replica() {
+        node.propose(Command::SetReplica(false)).await.unwrap().response.unwrap();
+    }
     if node.store().auth().is_enabled() {
         let disable = Command::Auth(Change::Disable(pb::AuthDisableRequest {}));
         node.propose(Command::WithCaller(Box::new((Caller::Cluster, disable)))).await.unwrap().response.unwrap();
