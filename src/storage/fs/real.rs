@@ -1,6 +1,6 @@
 //! The production [`Disk`], implemented with `std::fs`.
 
-use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
@@ -47,9 +47,18 @@ fn nearest_existing(path: &Path) -> io::Result<PathBuf> {
     existing.ok_or_else(|| io::ErrorKind::NotFound.into())
 }
 
+/// Opening a named pipe for reading would block until another process writes to it.
+fn reject_pipe(path: &Path) -> io::Result<()> {
+    if fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_fifo()) {
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "it is a named pipe, not a file"));
+    }
+    Ok(())
+}
+
 impl Disk for RealDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
         let _operation = pending_io::begin();
+        reject_pipe(path)?;
         let mut options = fs::OpenOptions::new();
         options.read(true).mode(FILE_MODE);
         match mode {
@@ -62,6 +71,7 @@ impl Disk for RealDisk {
     }
 
     fn open_uncached(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        reject_pipe(path)?;
         Ok(Arc::new(UncachedFile::open(path)?))
     }
 
@@ -174,6 +184,7 @@ impl Disk for RealDisk {
     }
 
     fn lock_shared(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
+        reject_pipe(path)?;
         take_lock(fs::File::open(path)?, FlockOperation::NonBlockingLockShared)
     }
 }
@@ -251,6 +262,23 @@ mod tests {
         assert!(RealDisk.lock(dir.path()).unwrap().is_none());
         drop(lock);
         assert!(RealDisk.lock(dir.path()).unwrap().is_some());
+    }
+
+    #[test]
+    fn named_pipe_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("db");
+        assert!(std::process::Command::new("mkfifo").arg(&path).status().unwrap().success());
+        // With a writer, an open that wrongly succeeds fails the test instead of hanging it.
+        let _writer = fs::OpenOptions::new().read(true).write(true).open(&path).unwrap();
+        let errors = [
+            RealDisk.open(&path, OpenMode::Read).err(),
+            RealDisk.open_uncached(&path).err(),
+            RealDisk.lock_shared(&path).err(),
+        ];
+        for error in errors {
+            assert!(error.unwrap().to_string().contains("named pipe"));
+        }
     }
 
     #[test]
