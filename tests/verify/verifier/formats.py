@@ -49,6 +49,15 @@ def endurance(output: str) -> str | None:
     return text
 
 
+def fuzzing(output: str) -> str | None:
+    inputs = figures(r"\w+: (\d+) inputs, (\d+) accepted, .* in \d+ ms", "{} inputs, of which the parsers accepted {}")
+    text = inputs(output)
+    if failed := re.findall(r"^test ([\w:]+) \.\.\. FAILED", output, re.MULTILINE):
+        names = ", ".join(f"`{name}`" for name in failed)
+        return f"in {names}, after {text}" if text else f"in {names}"
+    return text
+
+
 def repair(output: str) -> str | None:
     text = SCENARIOS.summarize(output)
     if wipes := re.search(r"^Valid: wipe: .* (\d+) rounds, .* maximum ([\d.]+)(m?s)", output, re.MULTILINE):
@@ -163,10 +172,7 @@ FAILED_TEST = r"test \S+ \.\.\. FAILED"
 CARGO_TEST = Format(
     figures(r"test result: \w+\. (\d+) passed; (\d+) failed", "{} passed, {} failed"), failure=FAILED_TEST
 )
-FUZZING = Format(
-    figures(r"\w+: (\d+) inputs, (\d+) accepted, .* in \d+ ms", "{} inputs, of which the parsers accepted {}"),
-    failure=FAILED_TEST,
-)
+FUZZING = Format(fuzzing, failure=FAILED_TEST)
 DIFFERENTIAL = Format(differential, failure=r"difference \d+ at step")
 ETCD_TESTS = Format(etcd_tests)
 COUNTED_CHECKS = Format(
