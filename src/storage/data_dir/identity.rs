@@ -64,7 +64,8 @@ pub(super) fn read(disk: &dyn Disk, paths: &Paths) -> Result<Option<(u64, u64)>,
     }
 }
 
-fn decode(text: &[u8]) -> Option<(u64, u64)> {
+/// Returns the member ID and the cluster ID in an identity file.
+pub(super) fn decode(text: &[u8]) -> Option<(u64, u64)> {
     let identity: IdentityFile = serde_json::from_slice(text).ok()?;
     let id = |text: &str| u64::from_str_radix(text, 16).ok();
     id(&identity.member_id).zip(id(&identity.cluster_id))

@@ -6,13 +6,15 @@ use std::path::{Path, PathBuf};
 use super::etcd_files::is_empty_file;
 use super::pairing::Labels;
 use super::quarantine::QUARANTINE_PREFIX;
-use super::{Error, IDENTITY, MEMBER, Paths, Stage, is_same_dir, is_segment, kind, lifecycle, list};
-use crate::storage::fs::{Disk, Kind};
+use super::{Error, IDENTITY, MEMBER, Paths, Stage, identity, is_same_dir, is_segment, kind, lifecycle, list};
+use crate::storage::fs::{Disk, Kind, OpenMode};
 
 /// Maximum number of subdirectories that [`find_member_nearby`] examines in one directory.
 const SUBDIRECTORIES_MAX: usize = 1000;
 /// Number of directories above the data directory that [`find_member_nearby`] examines.
 const PARENTS_MAX: usize = 2;
+/// Number of bytes read from a file that is named like an identity.
+const IDENTITY_BYTES_MAX: usize = 1024;
 
 /// Rejects a data directory that has a member's files one level above or below `member/`. `mv`
 /// renames `member/` if its target is missing, and nests it if the target exists.
@@ -63,11 +65,15 @@ fn subdirectories(disk: &dyn Disk, dir: &Path) -> Vec<PathBuf> {
     let names = disk.read_dir(dir).unwrap_or_default();
     names
         .iter()
-        .filter(|name| *name != MEMBER && !name.starts_with(QUARANTINE_PREFIX))
+        .filter(|name| *name != MEMBER && !is_quarantine(name))
         .map(|name| dir.join(name))
         .filter(|path| has_kind(disk, path, Kind::Dir))
         .take(SUBDIRECTORIES_MAX)
         .collect()
+}
+
+fn is_quarantine(name: &str) -> bool {
+    name.strip_prefix(QUARANTINE_PREFIX).is_some_and(|number| number.parse::<u8>().is_ok())
 }
 
 /// Returns true if `dir` has the entries of kelson's or etcd's `member/`.
@@ -78,17 +84,38 @@ fn holds_member_files(disk: &dyn Disk, dir: &Path) -> bool {
 /// An application that shares the directory may have a `state` and a `log` of its own, so those
 /// names alone are no evidence.
 fn holds_kelson_files(disk: &dyn Disk, dir: &Path) -> bool {
-    let has_dir = |name: &str| has_kind(disk, &dir.join(name), Kind::Dir);
     let names_in = |dir: &Path| disk.read_dir(dir).unwrap_or_default();
-    let has_wal = names_in(&dir.join("log")).iter().any(|name| is_segment(name));
-    if !has_wal && !has_dir("state") {
+    // A link in `member/` can make `state` or `log` a part of that member.
+    let has_dir = |name: &str| {
+        let path = dir.join(name);
+        has_kind(disk, &path, Kind::Dir) && !is_same_dir(&path, &dir.join(MEMBER).join(name))
+    };
+    let state = if has_dir("state") { names_in(&dir.join("state")) } else { Vec::new() };
+    let has_wal = has_dir("log") && names_in(&dir.join("log")).iter().any(|name| is_segment(name));
+    let is_labelled = Labels::parse(&names_in(dir), &[], &state).incarnation().is_some();
+    let identities = IDENTITY.map(|name| dir.join(name));
+    let has_identity = identities.iter().any(|path| has_kind(disk, path, Kind::File));
+    if is_labelled {
+        return has_identity || has_wal || has_dir("state");
+    }
+    // Layout 1 may predate the labels, and a copy may have omitted them because they are empty.
+    let has_member_dir = ["state", "log", "wal"].into_iter().any(has_dir);
+    has_member_dir && identities.iter().any(|path| may_be_identity(disk, path))
+        || has_dir("state/snapshot") && (has_identity || has_wal)
+        || has_dir("state/data") && has_identity
+}
+
+/// Returns true if `path` is a member's identity, or a file that cannot be read. The service user
+/// cannot read a copy that root has made.
+fn may_be_identity(disk: &dyn Disk, path: &Path) -> bool {
+    if !has_kind(disk, path, Kind::File) {
         return false;
     }
-    let is_labelled = Labels::parse(&names_in(dir), &[], &names_in(&dir.join("state"))).incarnation().is_some();
-    // Layout 1 may predate the labels, and a copy may have omitted them because they are empty.
-    let has_identity = IDENTITY.iter().any(|name| has_kind(disk, &dir.join(name), Kind::File));
-    let is_layout_1 = has_dir("state/snapshot") && (has_identity || has_wal);
-    is_labelled || is_layout_1 || has_dir("state/data") && has_identity
+    let mut text = [0; IDENTITY_BYTES_MAX];
+    match disk.open(path, OpenMode::Read).and_then(|file| file.read_at(0, &mut text)) {
+        Ok(read) => identity::decode(&text[..read]).is_some(),
+        Err(_) => true,
+    }
 }
 
 fn holds_etcd_database(disk: &dyn Disk, dir: &Path) -> bool {

@@ -1,10 +1,13 @@
 //! A member's files that a move or a copy has left at the wrong level of the data directory.
 
+use std::path::Path;
+
 use test_support::member::Member;
 use test_support::namespaces::can_mount;
 
 use super::MemberDirs;
 use crate::helpers::KELSON;
+use crate::releases::unpack;
 
 const MISPLACED: &str = "holds a member's files";
 
@@ -59,12 +62,14 @@ async fn an_unreadable_nested_member_directory_is_refused() {
 async fn an_empty_start_warns_of_a_member_nearby() {
     let dirs = MemberDirs::new().with_snapshot().await;
     dirs.sh("mkdir -p e f/member g/member; cp -a d e; cp -a d f/member; cp -a d/member g/member/old
-        cp -a d h; cp -a d i; mv d/member d/member.bak; seq -f d/backup-%g.db 1000 | xargs touch");
+        cp -a d h; cp -a d i; mkdir j; cp -a d/member j/damaged-copy
+        mv d/member d/member.bak; seq -f d/backup-%g.db 1000 | xargs touch");
     for (data, found) in [
         ("e", "e/d/member"),
         ("d", "d/member.bak"),
         ("f", "f/member/d/member"),
         ("g", "g/member/old"),
+        ("j", "j/damaged-copy"),
         ("h/data", "h/member"),
         ("i/member/state", "i/member\""),
     ] {
@@ -105,8 +110,9 @@ async fn a_start_warns_of_an_unreadable_second_member() {
 #[tokio::test]
 async fn a_link_to_the_member_is_not_a_second_member() {
     let dirs = MemberDirs::new().with_snapshot().await;
-    dirs.sh("cp -a d/member e; ln -s . e/member; ln -s . d/member/member");
-    for data in ["d", "e"] {
+    dirs.sh("cp -a d/member e; ln -s . e/member; cp -a d f; mv f/member/state f/member/log f
+        ln -s ../state ../log f/member; ln -s . d/member/member");
+    for data in ["d", "e", "f"] {
         let member = Member::on_data_dir(KELSON, dirs.path(data)).started().await;
         assert!(!member.log().contains("second member"), "{}", member.log());
     }
@@ -153,10 +159,34 @@ async fn an_applications_own_state_and_log_are_not_a_member() {
 #[tokio::test]
 async fn an_incomplete_misplaced_member_is_refused() {
     let dirs = MemberDirs::new().with_snapshot().await;
-    for loss in ["rm -r e/snap e/wal", "rm -r e/state", "rm -r e/log e/identity*", "find e -type f -empty -delete"] {
+    for loss in [
+        "rm -r e/snap e/wal",
+        "rm -r e/state",
+        "rm -r e/state e/log",
+        "rm -r e/log e/identity*",
+        "find e -type f -empty -delete",
+    ] {
         dirs.sh(&format!(
             "rm -rf e; cp -a d/member e; {loss}
             if $K check-config --data-dir e 2> error; then exit 1; fi; grep 'holds a member' error"
+        ));
+    }
+}
+
+#[test]
+fn an_incomplete_or_unreadable_member_without_labels_is_refused() {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/816d222/killed.tar.zst");
+    let mut cases = vec![("rm -r e/state", ""), ("rm -r e/state e/log", ""), ("find e -type d -empty -delete", "")];
+    if can_mount() {
+        cases.push(("chmod 0 e/*", "unshare --user"));
+    }
+    for (change, wrapper) in cases {
+        let dirs = MemberDirs::new();
+        unpack(&fixture, dirs.scratch.0.path());
+        dirs.sh(&format!(
+            "mv a/member e; {change}
+            {wrapper} $K check-config --data-dir e 2> error || failed=1
+            chmod 700 e/*; [ $failed ]; grep 'holds a member' error"
         ));
     }
 }
