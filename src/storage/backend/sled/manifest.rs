@@ -18,6 +18,7 @@ use std::path::Path;
 
 use super::sync::{io_error, sync_dir};
 use crate::storage::backend::Error;
+use crate::storage::fs::RealDisk;
 
 /// File name within the backend's directory.
 pub const MANIFEST: &str = "MANIFEST";
@@ -124,7 +125,7 @@ pub fn write(dir: &Path, manifest: &Manifest) -> Result<(), Error> {
 /// invalid.
 pub fn read(dir: &Path) -> Result<Manifest, Error> {
     let path = dir.join(MANIFEST);
-    let bytes = fs::read(&path).map_err(io_error("read", &path))?;
+    let bytes = crate::storage::fs::read(&RealDisk, &path).map_err(io_error("read", &path))?;
     let corrupt = |reason: &str| Error::Corrupt { path: path.clone(), reason: reason.to_owned() };
     let is_encrypted = bytes.len() == MANIFEST_BYTES + KEY_ID_BYTES;
     let Some((body, crc)) = bytes.split_last_chunk::<4>().filter(|_| is_encrypted || bytes.len() == MANIFEST_BYTES)

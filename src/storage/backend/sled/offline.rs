@@ -14,7 +14,7 @@ use std::{fs, io};
 
 use super::SledBackend;
 use super::legacy::BLOB_DIR;
-use crate::storage::fs::{PAGE_BYTES, is_transient};
+use crate::storage::fs::{PAGE_BYTES, RealDisk, is_transient};
 
 const APPLIED: &str = "APPLIED";
 /// Size of the copy buffer.
@@ -29,7 +29,7 @@ impl SledBackend {
     /// Returns the index of the last WAL entry that the backend in `dir` probably holds, or `None`
     /// without a valid hint.
     pub fn applied_hint(dir: &Path) -> Option<u64> {
-        let bytes = fs::read(dir.join(APPLIED)).ok()?;
+        let bytes = crate::storage::fs::read(&RealDisk, &dir.join(APPLIED)).ok()?;
         Some(u64::from_le_bytes(*bytes.first_chunk()?)).filter(|index| encode(*index) == bytes)
     }
 
@@ -91,6 +91,7 @@ fn copy_file(from: &fs::File, to: &fs::File, bytes: u64) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::manifest;
     use super::*;
 
     #[test]
@@ -102,6 +103,21 @@ mod tests {
         assert_eq!(SledBackend::applied_hint(dir.path()), Some(300));
         fs::write(&path, [&[1][..], &encode(300)[1..]].concat()).unwrap();
         assert_eq!(SledBackend::applied_hint(dir.path()), None);
+    }
+
+    #[test]
+    fn named_pipes_are_not_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let pipes = [APPLIED, manifest::MANIFEST].map(|name| dir.path().join(name));
+        assert!(std::process::Command::new("mkfifo").args(&pipes).status().unwrap().success());
+        // With writers, a wrong read fails the test instead of hanging it.
+        let writers = pipes.clone().map(|pipe| std::thread::spawn(move || fs::write(pipe, encode(300))));
+        assert_eq!(SledBackend::applied_hint(dir.path()), None);
+        assert!(manifest::read(dir.path()).unwrap_err().to_string().contains("named pipe"));
+        for (pipe, writer) in pipes.iter().zip(writers) {
+            fs::read(pipe).unwrap();
+            writer.join().unwrap().unwrap();
+        }
     }
 
     #[test]
