@@ -406,6 +406,26 @@ async fn snapshot_save_supports_tls_and_auth_like_etcdctl() {
     }
 }
 
+#[tokio::test]
+async fn save_replaces_only_regular_files() {
+    let scratch = Scratch::new();
+    let member = Member::on_data_dir(KELSON, scratch.path("data")).started().await;
+    // `stdout` is a private equivalent of /dev/stdout, which a wrong save as root would replace.
+    let script = r#"
+        mkfifo pipe; ln -s /dev/fd/1 stdout
+        for target in pipe stdout; do
+            if "$0" snapshot save $target --endpoints $1 > output 2> error; then exit 1; fi
+            grep 'name of a regular file' error
+        done
+        test -p pipe; test -L stdout
+        echo old > old.db; ln -s old.db latest.db
+        "$0" snapshot save latest.db --endpoints $1; "$0" snapshot status latest.db"#;
+    let mut shell = Command::new("sh");
+    shell.args(["-ec", script, KELSON, &member.client_url]).current_dir(scratch.0.path());
+    let output = shell.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
 #[test]
 fn failed_save_reports_cause_and_leaves_no_file() {
     let scratch = Scratch::new();

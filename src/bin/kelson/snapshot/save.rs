@@ -3,6 +3,8 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use kelson::config::Encryption;
@@ -68,6 +70,7 @@ pub fn run(matches: &Matches) -> Result<String, CommandError> {
 /// Downloads a snapshot and atomically creates `file`. Returns the message to print. `disk` must be
 /// backed by the local file system.
 pub async fn save(source: &Source, disk: &dyn Disk, file: &str) -> Result<String, String> {
+    check_replaceable(file)?;
     let part = PathBuf::from(format!("{file}{PART_SUFFIX}"));
     match download_and_rename(source, disk, &part, Path::new(file)).await {
         // etcd reports the version only since 3.6.
@@ -84,6 +87,20 @@ pub async fn save(source: &Source, disk: &dyn Disk, file: &str) -> Result<String
             Err(reason)
         }
     }
+}
+
+/// Rejects a device, a pipe or a name of the standard output, such as `/dev/stdout`. The final
+/// rename would replace that name, and the reader would never receive the snapshot.
+fn check_replaceable(file: &str) -> Result<(), String> {
+    let Ok(target) = fs::metadata(file) else { return Ok(()) };
+    let stdout = io::stdout().as_fd().try_clone_to_owned().and_then(|descriptor| File::from(descriptor).metadata());
+    let is_stdout = stdout.is_ok_and(|stdout| (stdout.dev(), stdout.ino()) == (target.dev(), target.ino()));
+    if is_stdout || !target.is_file() {
+        return Err(format!(
+            "cannot save to {file}: give the name of a regular file, not a directory, device, pipe or standard output"
+        ));
+    }
+    Ok(())
 }
 
 /// Downloads the snapshot to `part` and durably renames it to `file`. Returns the storage version.
