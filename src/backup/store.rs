@@ -13,7 +13,7 @@ use crate::base::chunk_reader::read_chunk;
 use crate::config::DiskReserve;
 use crate::storage::data_dir::LOST_AND_FOUND;
 use crate::storage::disk_space;
-use crate::storage::fs::{Disk, OpenMode, RealDisk, Stream, parent_of};
+use crate::storage::fs::{Disk, OpenMode, RealDisk, Stream, parent_of, reject_pipe};
 
 /// File name suffix of an object that is still being written.
 const PARTIAL_SUFFIX: &str = ".part";
@@ -272,12 +272,12 @@ impl BackupStore for DirectoryStore {
 
     fn get(&self, name: &str) -> io::Result<Vec<u8>> {
         let path = self.object_path(name);
-        fs::read(&path).map_err(with_path(&path))
+        reject_pipe(&path).and_then(|()| fs::read(&path)).map_err(with_path(&path))
     }
 
     fn reader<'a>(&'a self, name: &'a str) -> io::Result<Box<dyn Read + 'a>> {
         let path = self.object_path(name);
-        Ok(Box::new(File::open(&path).map_err(with_path(&path))?))
+        Ok(Box::new(reject_pipe(&path).and_then(|()| File::open(&path)).map_err(with_path(&path))?))
     }
 
     fn local_path(&self, name: &str) -> Option<PathBuf> {
@@ -351,6 +351,18 @@ mod tests {
         fs::write(store.object_path("group/other.part"), "").unwrap();
         store.sweep("group").unwrap();
         assert_eq!(store.list().unwrap(), [ObjectInfo { name: "group/object".to_owned(), bytes: 5 }]);
+    }
+
+    #[test]
+    fn named_pipe_is_not_read_as_an_object() {
+        let disk = tempfile::tempdir().unwrap();
+        let store = DirectoryStore::new(disk.path(), DiskReserve::Off);
+        let pipe = store.object_path("pipe");
+        assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+        // While both ends are open, a wrong open fails the test instead of hanging it.
+        let _ends = File::options().read(true).write(true).open(pipe).unwrap();
+        assert!(store.reader("pipe").err().unwrap().to_string().contains("named pipe"));
+        assert!(store.get("pipe").unwrap_err().to_string().contains("named pipe"));
     }
 
     #[test]

@@ -24,8 +24,8 @@ use std::sync::Arc;
 use rustix::io::Errno;
 
 pub use read_only::ReadOnlyDisk;
-pub use real::RealDisk;
 pub(crate) use real::RealLock;
+pub use real::{RealDisk, reject_pipe};
 pub use sim::{Faults, SimDisk};
 
 /// The write unit of the page cache and the disk. Writing full pages avoids a read-modify-write

@@ -47,8 +47,12 @@ fn nearest_existing(path: &Path) -> io::Result<PathBuf> {
     existing.ok_or_else(|| io::ErrorKind::NotFound.into())
 }
 
-/// Opening a named pipe for reading would block until another process writes to it.
-fn reject_pipe(path: &Path) -> io::Result<()> {
+/// Checks `path` before it is opened, because opening a named pipe blocks until another process opens
+/// its other end.
+///
+/// # Errors
+/// Fails if `path` is a named pipe.
+pub fn reject_pipe(path: &Path) -> io::Result<()> {
     if fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_fifo()) {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "it is a named pipe, not a file"));
     }

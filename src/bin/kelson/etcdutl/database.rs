@@ -9,7 +9,7 @@ use kelson::internal::base::clock::Clock;
 use kelson::internal::storage::data_dir::{DataDir, ETCD_DB, ETCD_WAL};
 use kelson::internal::storage::etcd_snapshot::{self, SnapshotReader};
 use kelson::internal::storage::etcd_wal;
-use kelson::internal::storage::fs::RealDisk;
+use kelson::internal::storage::fs::{RealDisk, reject_pipe};
 use prost::Message;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
@@ -87,8 +87,9 @@ async fn lock_database(directory: &str, timeout: Duration) -> Result<LockedDatab
     let path = Path::new(directory).join(ETCD_DB);
     let path_text = path.to_string_lossy();
     require_exists(&path_text)?;
-    let file =
-        File::open(&path).map_err(|error| ExitError::error(format!("open {path_text}: {}", go_error_text(&error))))?;
+    let file = reject_pipe(&path)
+        .and_then(|()| File::open(&path))
+        .map_err(|error| ExitError::error(format!("open {path_text}: {}", go_error_text(&error))))?;
     let clock = Clock::system();
     let start = clock.now();
     loop {

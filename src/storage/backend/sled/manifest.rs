@@ -18,11 +18,11 @@ use std::path::Path;
 
 use super::sync::{io_error, sync_dir};
 use crate::storage::backend::Error;
-use crate::storage::fs::RealDisk;
+use crate::storage::fs::{RealDisk, reject_pipe};
 
 /// File name within the backend's directory.
 pub const MANIFEST: &str = "MANIFEST";
-const MANIFEST_TMP: &str = "MANIFEST.tmp";
+pub(super) const MANIFEST_TMP: &str = "MANIFEST.tmp";
 const MAGIC: &[u8; 8] = b"KELSONCK";
 const FORMAT: u32 = 1;
 const ENCRYPTED_FORMAT: u32 = 2;
@@ -111,7 +111,7 @@ pub fn write(dir: &Path, manifest: &Manifest) -> Result<(), Error> {
     }
     bytes.extend_from_slice(&crc32fast::hash(&bytes).to_le_bytes());
     let tmp = dir.join(MANIFEST_TMP);
-    let mut file = File::create(&tmp).map_err(io_error("create", &tmp))?;
+    let mut file = reject_pipe(&tmp).and_then(|()| File::create(&tmp)).map_err(io_error("create", &tmp))?;
     file.write_all(&bytes).map_err(io_error("write", &tmp))?;
     file.sync_all().map_err(io_error("sync", &tmp))?;
     fs::rename(&tmp, dir.join(MANIFEST)).map_err(io_error("rename", &tmp))?;

@@ -14,7 +14,7 @@ use std::{fs, io};
 
 use super::SledBackend;
 use super::legacy::BLOB_DIR;
-use crate::storage::fs::{PAGE_BYTES, RealDisk, is_transient};
+use crate::storage::fs::{PAGE_BYTES, RealDisk, is_transient, reject_pipe};
 
 const APPLIED: &str = "APPLIED";
 /// Size of the copy buffer.
@@ -56,7 +56,7 @@ fn copy_dir(from: &Path, to: &Path, bytes_left: &mut u64) -> io::Result<()> {
             std::os::unix::fs::symlink(from, to)?;
         } else if from.is_dir() {
             copy_dir(&from, &to, bytes_left)?;
-        } else if let Some(file) = unless_corrupt(fs::File::open(&from))? {
+        } else if let Some(file) = unless_corrupt(reject_pipe(&from).and_then(|()| fs::File::open(&from)))? {
             let bytes = unless_corrupt(file.metadata())?.map_or(0, |metadata| metadata.len());
             *bytes_left = bytes_left.checked_sub(bytes).ok_or(io::ErrorKind::FileTooLarge)?;
             copy_file(&file, &fs::File::create_new(to)?, bytes)?;
@@ -91,7 +91,10 @@ fn copy_file(from: &fs::File, to: &fs::File, bytes: u64) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::manifest;
+    use std::time::Duration;
+
+    use super::super::open::UNFINISHED;
+    use super::super::{SledConfig, manifest};
     use super::*;
 
     #[test]
@@ -106,18 +109,26 @@ mod tests {
     }
 
     #[test]
-    fn named_pipes_are_not_read() {
+    fn named_pipes_are_not_opened() {
         let dir = tempfile::tempdir().unwrap();
-        let pipes = [APPLIED, manifest::MANIFEST].map(|name| dir.path().join(name));
+        let pipes = [APPLIED, manifest::MANIFEST, manifest::MANIFEST_TMP, UNFINISHED].map(|name| dir.path().join(name));
         assert!(std::process::Command::new("mkfifo").args(&pipes).status().unwrap().success());
-        // With writers, a wrong read fails the test instead of hanging it.
-        let writers = pipes.clone().map(|pipe| std::thread::spawn(move || fs::write(pipe, encode(300))));
+        // While both ends are open, a wrong open fails the test instead of hanging it.
+        let _ends = pipes.map(|pipe| fs::File::options().read(true).write(true).open(pipe).unwrap());
         assert_eq!(SledBackend::applied_hint(dir.path()), None);
-        assert!(manifest::read(dir.path()).unwrap_err().to_string().contains("named pipe"));
-        for (pipe, writer) in pipes.iter().zip(writers) {
-            fs::read(pipe).unwrap();
-            writer.join().unwrap().unwrap();
+        let empty = manifest::Manifest { generation: 1, checksum: Default::default(), key_id: 0 };
+        let config =
+            SledConfig { dir: dir.path().to_owned(), cache_bytes: 0, open_timeout: Duration::ZERO, cipher: None };
+        for error in [
+            manifest::read(dir.path()).err(),
+            manifest::write(dir.path(), &empty).err(),
+            SledBackend::open(config).err(),
+        ] {
+            assert!(error.unwrap().to_string().contains("named pipe"));
         }
+        let copy = tempfile::tempdir().unwrap();
+        SledBackend::copy(dir.path(), &copy.path().join("copy"), 0).unwrap();
+        assert_eq!(fs::read_dir(copy.path().join("copy")).unwrap().count(), 0);
     }
 
     #[test]

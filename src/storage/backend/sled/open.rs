@@ -20,7 +20,7 @@ use super::{Db, FANOUT, Quarantine, SledBackend, SledConfig, catch_panic, check_
 use crate::base::{member_scope, os};
 use crate::storage::backend::{Backend, Error, RESERVED};
 use crate::storage::encryption::{Cipher, DataKey};
-use crate::storage::fs::{RealLock, is_transient};
+use crate::storage::fs::{RealLock, is_transient, reject_pipe};
 
 /// The open timeout is extended if the process read at least this much during it. The threshold is
 /// above zero because polling `/proc` also counts as reading.
@@ -341,6 +341,7 @@ fn is_absent(dir: &Path) -> Result<bool, Error> {
 /// Waits for a concurrent creation to finish. A member that was killed in-process may still have a
 /// thread that is creating the backend.
 fn wait_for_creation(unfinished: &Path) -> Result<(), Error> {
+    reject_pipe(unfinished).map_err(io_error("open", unfinished))?;
     let Ok(file) = fs::File::open(unfinished) else { return Ok(()) };
     let probe = RealLock { file };
     for _ in 0..LOCK_ATTEMPTS {

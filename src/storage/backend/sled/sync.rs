@@ -16,6 +16,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use crate::storage::backend::Error;
+use crate::storage::fs::reject_pipe;
 
 /// Returns a `map_err` closure that adds the operation and path to an I/O error.
 pub fn io_error<'a>(operation: &'static str, path: &'a Path) -> impl Fn(std_io::Error) -> Error + 'a {
@@ -47,6 +48,9 @@ pub fn sync_tree(dir: &Path) -> Result<(), Error> {
             sync_tree(&path)?;
         } else if meta.is_file() && meta.len() > 0 {
             ignore_not_found(File::open(&path).and_then(|file| file.sync_all())).map_err(io_error("sync", &path))?;
+        } else if !meta.is_file() {
+            // This runs before sled opens its files.
+            reject_pipe(&path).map_err(io_error("sync", &path))?;
         }
     }
     sync_dir(dir)

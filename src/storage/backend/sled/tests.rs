@@ -628,3 +628,13 @@ fn corrupt_or_missing_blob_file_is_detected() {
         assert_eq!(entries(&backend, b"\0", b"\xff"), vec![]);
     }
 }
+
+#[test]
+fn named_pipe_among_sleds_files_quarantines_the_backend() {
+    let dir = tempfile::tempdir().unwrap();
+    let pipe = open(dir.path()).sled_dir().join("durability_cookie");
+    std::fs::remove_file(&pipe).unwrap();
+    assert!(std::process::Command::new("mkfifo").arg(pipe).status().unwrap().success());
+    let (_, quarantine) = SledBackend::open_or_quarantine(config(dir.path()), |_| Ok(())).unwrap();
+    assert!(quarantine.unwrap().reason.contains("named pipe"));
+}
