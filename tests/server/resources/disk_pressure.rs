@@ -118,16 +118,31 @@ async fn completely_full_disk_recovers_after_a_delete_and_a_compaction() {
     let index = mounted_data(&member).join("member/state/index");
     until("the index exists", async || index.exists()).await;
     write(&member, 20..KEYS).await;
-    let mut filler = fs::File::create(mounted_data(&member).with_file_name("filler")).unwrap();
-    let mut fill = || io::copy(&mut io::repeat(1).take(64 << 20), &mut filler).unwrap_err().kind();
+    let ballast = mounted_data(&member).join("member/state/ballast");
+    let ballast_bytes = || fs::metadata(&ballast).map_or(0, |metadata| metadata.len());
+    until("the ballast exists", async || ballast_bytes() > 0).await;
+    let filler = fs::File::options().create(true).append(true).open(mounted_data(&member).with_file_name("filler"));
+    let filler = filler.unwrap();
+    let mut held_bytes = ballast_bytes();
+    // The other program also takes the space that the member frees by itself, except for the ballast.
+    // No member can recover if the ballast is taken as soon as it is released.
+    let mut fill = || {
+        let bytes_before = filler.metadata().unwrap().len();
+        let error = io::copy(&mut io::repeat(1).take(64 << 20), &mut &filler).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::StorageFull);
+        held_bytes = held_bytes.max(ballast_bytes());
+        let released_bytes = held_bytes.saturating_sub(ballast_bytes());
+        filler.set_len(filler.metadata().unwrap().len().saturating_sub(released_bytes).max(bytes_before)).unwrap();
+    };
     let mut written = KEYS;
-    // The other program also takes the space that the member frees by itself.
-    while fill() == io::ErrorKind::StorageFull && try_write(&member, written).await.is_ok() {
+    fill();
+    while try_write(&member, written).await.is_ok() {
         written += 1;
+        fill();
     }
     until("the alarm is raised", async || member.log().contains("raising alarm")).await;
     until("the index is deleted", async || !index.exists()).await;
-    assert_eq!(fill(), io::ErrorKind::StorageFull);
+    fill();
 
     until("the delete succeeds", async || member.client().kv(0).delete_range(delete("1", "2")).await.is_ok()).await;
     compact(&member).await;
