@@ -212,7 +212,8 @@ pub enum Error {
     /// A member's files are one level above or below `member/`.
     #[error(
         "{found} holds a member's files, but they belong in {expected}: move them there. If --data-dir names a \
-         member/ directory, set it to the parent instead. To start empty, move them elsewhere",
+         member/ directory, set it to the parent instead. To start empty, move them elsewhere. A snap, member or \
+         identity there that this user may not read also counts as such a file",
         found = .found.display(), expected = .expected.display()
     )]
     Misplaced {

@@ -1,6 +1,7 @@
 //! Finds a member's files that a move or a copy has left outside `member/`, where a start would
 //! ignore them.
 
+use std::io;
 use std::path::{Path, PathBuf};
 
 use super::etcd_files::is_empty_file;
@@ -8,13 +9,14 @@ use super::pairing::Labels;
 use super::quarantine::QUARANTINE_PREFIX;
 use super::{Error, IDENTITY, MEMBER, Paths, Stage, identity, is_same_dir, is_segment, kind, lifecycle, list};
 use crate::storage::fs::{Disk, Kind, OpenMode};
+use crate::storage::wal::format::SegmentHeader;
 
 /// Maximum number of subdirectories that [`find_member_nearby`] examines in one directory.
 const SUBDIRECTORIES_MAX: usize = 1000;
 /// Number of directories above the data directory that [`find_member_nearby`] examines.
 const PARENTS_MAX: usize = 2;
-/// Number of bytes read from a file that is named like an identity.
-const IDENTITY_BYTES_MAX: usize = 1024;
+/// Number of bytes read from a file that is named like an identity or a WAL segment.
+const HEAD_BYTES: usize = 1024;
 
 /// Rejects a data directory that has a member's files one level above or below `member/`. `mv`
 /// renames `member/` if its target is missing, and nests it if the target exists.
@@ -35,11 +37,13 @@ pub(super) fn reject(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
 }
 
 /// Returns the directory one level above or below `member/` that has a member's files. A
-/// `member/member` that cannot be listed counts as one.
+/// `member/member` that cannot be listed or entered counts as one.
 pub fn find_misplaced_member(disk: &dyn Disk, data_dir: &Path) -> Option<PathBuf> {
     let member = data_dir.join(MEMBER);
     let nested = member.join(MEMBER);
-    let is_unreadable = |dir: &Path| has_kind(disk, dir, Kind::Dir) && disk.read_dir(dir).is_err();
+    let is_unreadable = |dir: &Path| {
+        has_kind(disk, dir, Kind::Dir) && (disk.read_dir(dir).is_err() || disk.kind(&dir.join("state")).is_err())
+    };
     [data_dir, &nested]
         .into_iter()
         // A link can make either of them another name of `member/`.
@@ -53,19 +57,19 @@ pub fn find_misplaced_member(disk: &dyn Disk, data_dir: &Path) -> Option<PathBuf
 /// prove a mistake, because an operator may keep an old copy or another member there.
 pub fn find_member_nearby(disk: &dyn Disk, data_dir: &Path) -> Option<PathBuf> {
     let member = data_dir.join(MEMBER);
-    let subdirectories = [data_dir, &member].into_iter().flat_map(|dir| subdirectories(disk, dir));
-    let below = subdirectories.flat_map(|dir| [dir.join(MEMBER), dir]);
+    let subdirectories = [subdirectories(disk, data_dir, |_| false), subdirectories(disk, &member, is_quarantine)];
+    let below = subdirectories.into_iter().flatten().flat_map(|dir| [dir.join(MEMBER), dir]);
     let absolute = std::path::absolute(data_dir).unwrap_or_default();
     let above = absolute.ancestors().skip(1).take(PARENTS_MAX).map(|dir| dir.join(MEMBER));
     below.chain(above).find(|dir| holds_member_files(disk, dir))
 }
 
-/// Returns the subdirectories of `dir`, except for `member/` and quarantined members.
-fn subdirectories(disk: &dyn Disk, dir: &Path) -> Vec<PathBuf> {
+/// Returns the subdirectories of `dir` that `is_skipped` does not match, except for `member/`.
+fn subdirectories(disk: &dyn Disk, dir: &Path, is_skipped: fn(&str) -> bool) -> Vec<PathBuf> {
     let names = disk.read_dir(dir).unwrap_or_default();
     names
         .iter()
-        .filter(|name| *name != MEMBER && !is_quarantine(name))
+        .filter(|name| *name != MEMBER && !is_skipped(name))
         .map(|name| dir.join(name))
         .filter(|path| has_kind(disk, path, Kind::Dir))
         .take(SUBDIRECTORIES_MAX)
@@ -73,7 +77,7 @@ fn subdirectories(disk: &dyn Disk, dir: &Path) -> Vec<PathBuf> {
 }
 
 fn is_quarantine(name: &str) -> bool {
-    name.strip_prefix(QUARANTINE_PREFIX).is_some_and(|number| number.parse::<u8>().is_ok())
+    name.strip_prefix(QUARANTINE_PREFIX).is_some_and(|number| number.parse::<u32>().is_ok())
 }
 
 /// Returns true if `dir` has the entries of kelson's or etcd's `member/`.
@@ -91,7 +95,9 @@ fn holds_kelson_files(disk: &dyn Disk, dir: &Path) -> bool {
         has_kind(disk, &path, Kind::Dir) && !is_same_dir(&path, &dir.join(MEMBER).join(name))
     };
     let state = if has_dir("state") { names_in(&dir.join("state")) } else { Vec::new() };
-    let has_wal = has_dir("log") && names_in(&dir.join("log")).iter().any(|name| is_segment(name));
+    let log = if has_dir("log") { names_in(&dir.join("log")) } else { Vec::new() };
+    let segment = log.iter().find(|name| is_segment(name)).map(|name| dir.join("log").join(name));
+    let has_wal = segment.is_some();
     let is_labelled = Labels::parse(&names_in(dir), &[], &state).incarnation().is_some();
     let identities = IDENTITY.map(|name| dir.join(name));
     let has_identity = identities.iter().any(|path| has_kind(disk, path, Kind::File));
@@ -103,19 +109,24 @@ fn holds_kelson_files(disk: &dyn Disk, dir: &Path) -> bool {
     has_member_dir && identities.iter().any(|path| may_be_identity(disk, path))
         || has_dir("state/snapshot") && (has_identity || has_wal)
         || has_dir("state/data") && has_identity
+        || (has_identity || has_dir("state/data")) && segment.is_some_and(|path| has_segment_header(disk, &path))
 }
 
 /// Returns true if `path` is a member's identity, or a file that cannot be read. The service user
 /// cannot read a copy that root has made.
 fn may_be_identity(disk: &dyn Disk, path: &Path) -> bool {
-    if !has_kind(disk, path, Kind::File) {
-        return false;
-    }
-    let mut text = [0; IDENTITY_BYTES_MAX];
-    match disk.open(path, OpenMode::Read).and_then(|file| file.read_at(0, &mut text)) {
-        Ok(read) => identity::decode(&text[..read]).is_some(),
-        Err(_) => true,
-    }
+    has_kind(disk, path, Kind::File) && read_head(disk, path).map_or(true, |text| identity::decode(&text).is_some())
+}
+
+fn has_segment_header(disk: &dyn Disk, path: &Path) -> bool {
+    read_head(disk, path).is_ok_and(|head| SegmentHeader::decode(&head).is_ok())
+}
+
+fn read_head(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
+    let mut head = vec![0; HEAD_BYTES];
+    let read = disk.open(path, OpenMode::Read)?.read_at(0, &mut head)?;
+    head.truncate(read);
+    Ok(head)
 }
 
 fn holds_etcd_database(disk: &dyn Disk, dir: &Path) -> bool {

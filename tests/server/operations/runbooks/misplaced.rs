@@ -56,20 +56,23 @@ async fn an_unreadable_nested_member_directory_is_refused() {
     dirs.sh("mkdir -p e/member; mv d/member e/member; chmod 0 e/member/member
         unshare --user $K check-config --data-dir e 2> error || failed=1
         chmod 700 e/member/member; [ $failed ]; grep 'member/member.*Permission denied' error");
+    dirs.sh("chmod 600 e/member/member; unshare --user $K check-config --data-dir e 2> error || failed=1
+        chmod 700 e/member/member; [ $failed ]; grep 'member/member holds.*may not read' error");
 }
 
 #[tokio::test]
 async fn an_empty_start_warns_of_a_member_nearby() {
     let dirs = MemberDirs::new().with_snapshot().await;
     dirs.sh("mkdir -p e f/member g/member; cp -a d e; cp -a d f/member; cp -a d/member g/member/old
-        cp -a d h; cp -a d i; mkdir j; cp -a d/member j/damaged-copy
+        cp -a d h; cp -a d i; mkdir -p j/member k; cp -a d/member j/member/damaged-copy; cp -a d/member k/damaged-1
         mv d/member d/member.bak; seq -f d/backup-%g.db 1000 | xargs touch");
     for (data, found) in [
         ("e", "e/d/member"),
         ("d", "d/member.bak"),
         ("f", "f/member/d/member"),
         ("g", "g/member/old"),
-        ("j", "j/damaged-copy"),
+        ("j", "j/member/damaged-copy"),
+        ("k", "k/damaged-1"),
         ("h/data", "h/member"),
         ("i/member/state", "i/member\""),
     ] {
@@ -177,6 +180,10 @@ async fn an_incomplete_misplaced_member_is_refused() {
 fn an_incomplete_or_unreadable_member_without_labels_is_refused() {
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/816d222/killed.tar.zst");
     let mut cases = vec![("rm -r e/state", ""), ("rm -r e/state e/log", ""), ("find e -type d -empty -delete", "")];
+    cases.extend([
+        ("rm -r e/state; truncate -s 3 e/identity*", ""),
+        ("rm -r e/state/* e/identity*; mkdir e/state/data", ""),
+    ]);
     if can_mount() {
         cases.push(("chmod 0 e/*", "unshare --user"));
     }
