@@ -10,7 +10,7 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
 
@@ -162,4 +162,16 @@ pub fn is_mount_point(dir: &Path) -> bool {
 /// Returns an identifier that changes when the machine restarts. The fallback returns `None`.
 pub fn boot_id() -> Option<String> {
     read_kernel_file("/proc/sys/kernel/random/boot_id")
+}
+
+/// Returns true if `path`, or a link on the way to its target, names a descriptor of a process.
+pub fn leads_to_descriptor(path: &Path) -> bool {
+    /// Linux follows no more links than this.
+    const LINKS_MAX: usize = 40;
+    let follow = |link: &PathBuf| Some(link.parent()?.join(link.read_link().ok()?));
+    std::iter::successors(Some(path.to_owned()), follow).take(LINKS_MAX).any(|mut dir| {
+        dir.pop();
+        let dir = dir.canonicalize().unwrap_or(dir);
+        dir == Path::new("/dev/fd") || dir.starts_with("/proc") && dir.ends_with("fd")
+    })
 }

@@ -5,6 +5,7 @@
 //! `~/.cache/kelson-peers`. Without them, they print how to get them and pass.
 
 use std::fs;
+use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 
@@ -37,7 +38,7 @@ async fn restored_snapshot_has_all_data_and_survives_restarts() {
     assert_has_dataset(&before);
     let saved = stdout_of(KELSON, &["snapshot", "save", &file, "--endpoints", &member.client_url]);
     assert_eq!(saved, format!("Snapshot saved at {file}\nServer version 3.7.0\n"));
-    assert!(!Path::new(&format!("{file}.part")).exists());
+    assert!(!has_scratch_beside(&file));
     member.stop().await;
 
     // The restore flags set the member's identity, so they need not be repeated at startup.
@@ -369,7 +370,7 @@ async fn snapshot_save_supports_tls_and_auth_like_etcdctl() {
     let refused = |args: &[&str], reason: &str| {
         let refused = stderr_of_failure(args);
         assert!(refused.contains(reason), "{args:?}: {refused}");
-        assert!(!Path::new(&file).exists() && !Path::new(&format!("{file}.part")).exists());
+        assert!(!Path::new(&file).exists() && !has_scratch_beside(&file));
     };
     refused(&save[..5], "certificate");
     refused(&save, "--cert and --key");
@@ -412,18 +413,45 @@ async fn save_replaces_only_regular_files() {
     let member = Member::on_data_dir(KELSON, scratch.path("data")).started().await;
     // `stdout` is a private equivalent of /dev/stdout, which a wrong save as root would replace.
     let script = r#"
-        mkfifo pipe; ln -s /dev/fd/1 stdout
-        for target in pipe stdout; do
+        mkfifo pipe; ln -s /dev/fd/1 stdout; ln -s /dev/fd/2 stderr; ln -s /proc/self/fd/999 dangling
+        ln -s stdout chain
+        for target in pipe stdout stderr dangling chain; do
             if "$0" snapshot save $target --endpoints $1 > output 2> error; then exit 1; fi
             grep 'name of a regular file' error
         done
         test -p pipe; test -L stdout
         echo old > old.db; ln -s old.db latest.db
-        "$0" snapshot save latest.db --endpoints $1; "$0" snapshot status latest.db"#;
+        "$0" snapshot save latest.db --endpoints $1; "$0" snapshot status latest.db
+        "$0" snapshot save s.db --endpoints $1 > s.db; "$0" snapshot status s.db
+        ln -s old.db s.db.part; "$0" snapshot save s.db --endpoints $1; grep -x old old.db"#;
     let mut shell = Command::new("sh");
     shell.args(["-ec", script, KELSON, &member.client_url]).current_dir(scratch.0.path());
     let output = shell.output().unwrap();
     assert!(output.status.success(), "{output:?}");
+}
+
+#[tokio::test]
+async fn overlapping_saves_share_no_file_and_a_killed_one_is_cleaned_up() {
+    let scratch = Scratch::new();
+    let member = Member::temporary(KELSON, "m").started().await;
+    let file = scratch.path("s.db");
+    let names = || fs::read_dir(scratch.0.path()).unwrap().map(|entry| entry.unwrap().path()).collect::<Vec<_>>();
+    let save = || stdout_of(KELSON, &["snapshot", "save", &file, "--endpoints", &member.client_url]);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = listener.local_addr().unwrap().to_string();
+    let args = ["snapshot", "save", &file, "--endpoints", &endpoint, "--dial-timeout", "1h"];
+    let mut stalled = Command::new(KELSON).args(args).spawn().unwrap();
+    // A save creates its file before it connects.
+    let _connection = listener.accept().unwrap();
+    let unfinished = names();
+    save();
+    let is_kept = unfinished.len() == 1 && unfinished[0].exists();
+    stalled.kill().unwrap();
+    stalled.wait().unwrap();
+    assert!(is_kept, "{unfinished:?}");
+    save();
+    assert_eq!(names(), [Path::new(&file)]);
+    stdout_of(KELSON, &["snapshot", "status", &file]);
 }
 
 #[test]
@@ -448,4 +476,9 @@ fn failed_save_reports_cause_and_leaves_no_file() {
     for args in [&["--help"][..], &["save", "--help"], &["status", "-h"], &["restore", "--help"]] {
         assert!(stdout_of(KELSON, &[&["snapshot"], args].concat()).contains("Examples:"), "{args:?}");
     }
+}
+
+fn has_scratch_beside(file: &str) -> bool {
+    let mut entries = fs::read_dir(Path::new(file).parent().unwrap()).unwrap();
+    entries.any(|entry| entry.unwrap().file_name().to_string_lossy().starts_with("kelson-scratch-"))
 }

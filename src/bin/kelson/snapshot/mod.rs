@@ -11,6 +11,7 @@ pub mod plaintext;
 pub mod restore;
 pub mod save;
 mod single_member;
+pub mod staged_file;
 pub mod status;
 
 pub use restore::config;

@@ -1,16 +1,11 @@
 //! `kelson snapshot save`: downloads a running member's data to a file through
 //! `Maintenance.Snapshot`.
 
-use std::fs::{self, File};
-use std::io;
-use std::os::fd::AsFd;
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
-
 use kelson::config::Encryption;
-use kelson::internal::storage::fs::{Disk, parent_of};
+use kelson::internal::storage::fs::Disk;
 
 use super::plaintext::{self, OutputMode};
+use super::staged_file::StagedFile;
 use crate::args::{Command, CommandError, Matches, exit};
 use crate::client::session::{self, Source};
 use crate::common::{KEY_FILE, KMS, encryption};
@@ -22,6 +17,8 @@ pub const COMMAND: Command = Command {
     short: "Save a running member's data to a file",
     long: "Saves a consistent snapshot of a running kelson or etcd member while the member keeps serving. The
 file appears only once it is complete, verified and synced, and replaces any file of the same name.
+FILE cannot be a pipe, a device or /dev/stdout. The download goes to a kelson-scratch-* directory
+beside FILE. If the command is killed, the next save there deletes that directory.
 The flags are those of `etcdctl snapshot save` and can be set through its environment variables,
 such as ETCDCTL_CACERT.
 
@@ -43,7 +40,6 @@ unencrypted file; to save one from a member that encrypts its data, pass --in-cl
 /// Prefix of etcdctl's environment variables.
 const ENV_PREFIX: &str = "ETCDCTL_";
 const ENDPOINT_DEFAULT: &str = "127.0.0.1:2379";
-const PART_SUFFIX: &str = ".part";
 
 /// Runs the command.
 pub fn run(matches: &Matches) -> Result<String, CommandError> {
@@ -70,46 +66,12 @@ pub fn run(matches: &Matches) -> Result<String, CommandError> {
 /// Downloads a snapshot and atomically creates `file`. Returns the message to print. `disk` must be
 /// backed by the local file system.
 pub async fn save(source: &Source, disk: &dyn Disk, file: &str) -> Result<String, String> {
-    check_replaceable(file)?;
-    let part = PathBuf::from(format!("{file}{PART_SUFFIX}"));
-    match download_and_rename(source, disk, &part, Path::new(file)).await {
-        // etcd reports the version only since 3.6.
-        Ok(version) if version.is_empty() => Ok(format!("Snapshot saved at {file}\n")),
-        Ok(version) => Ok(format!("Snapshot saved at {file}\nServer version {version}\n")),
-        Err(reason) => {
-            // The partial file may not exist. If it cannot be removed, the next attempt overwrites
-            // it.
-            match fs::remove_file(&part) {
-                Ok(()) => {}
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(format!("{reason}; cannot remove {}: {error}", part.display())),
-            }
-            Err(reason)
-        }
+    let staged = StagedFile::new(file)?;
+    let version = source.save(disk, &staged.path()).await?;
+    staged.commit()?;
+    // etcd reports the version only since 3.6.
+    if version.is_empty() {
+        return Ok(format!("Snapshot saved at {file}\n"));
     }
-}
-
-/// Rejects a device, a pipe or a name of the standard output, such as `/dev/stdout`. The final
-/// rename would replace that name, and the reader would never receive the snapshot.
-fn check_replaceable(file: &str) -> Result<(), String> {
-    let Ok(target) = fs::metadata(file) else { return Ok(()) };
-    let stdout = io::stdout().as_fd().try_clone_to_owned().and_then(|descriptor| File::from(descriptor).metadata());
-    let is_stdout = stdout.is_ok_and(|stdout| (stdout.dev(), stdout.ino()) == (target.dev(), target.ino()));
-    if is_stdout || !target.is_file() {
-        return Err(format!(
-            "cannot save to {file}: give the name of a regular file, not a directory, device, pipe or standard output"
-        ));
-    }
-    Ok(())
-}
-
-/// Downloads the snapshot to `part` and durably renames it to `file`. Returns the storage version.
-async fn download_and_rename(source: &Source, disk: &dyn Disk, part: &Path, file: &Path) -> Result<String, String> {
-    let version = source.save(disk, part).await?;
-    fs::rename(part, file).map_err(|error| format!("cannot rename the snapshot to {}: {error}", file.display()))?;
-    let dir = parent_of(file);
-    File::open(dir)
-        .and_then(|dir| dir.sync_all())
-        .map_err(|error| format!("cannot sync {}: {error}", dir.display()))?;
-    Ok(version)
+    Ok(format!("Snapshot saved at {file}\nServer version {version}\n"))
 }

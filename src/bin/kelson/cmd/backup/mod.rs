@@ -21,6 +21,7 @@ use crate::common::{KEY_FILE, KMS, WRITE_OUT, encryption, is_json, json_line};
 use crate::snapshot::backups::{open_location, replay};
 use crate::snapshot::plaintext::{self, OutputMode};
 use crate::snapshot::restore;
+use crate::snapshot::staged_file::StagedFile;
 
 /// The `backup` command group.
 pub const GROUP: Command = Command {
@@ -96,10 +97,11 @@ fn save(matches: &Matches) -> Result<String, CommandError> {
     // An encrypted backup cannot be read without keys, so unencrypted output is the default only
     // for unencrypted backups.
     let (from, at, output) = (location(matches)?, matches.value("at"), OutputMode::new(matches)?);
-    let path = Path::new(file);
-    let workspace = Workspace::temporary_in(parent_of(path)).map_err(CommandError::failed)?;
+    let workspace = Workspace::temporary_in(parent_of(Path::new(file))).map_err(CommandError::failed)?;
+    let staged = StagedFile::new(file).map_err(CommandError::Failed)?;
     let restored = replay(from, at, &encryption(matches), workspace).map_err(CommandError::Failed)?;
-    restored.state.write(&output.disk(), path).map_err(CommandError::failed)?;
+    restored.state.write(&output.disk(), &staged.path()).map_err(CommandError::failed)?;
+    staged.commit().map_err(CommandError::Failed)?;
     Ok(format!("Found {restored}\nSnapshot saved at {file}\n{}", output.notice()))
 }
 

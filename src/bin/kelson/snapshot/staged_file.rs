@@ -1,0 +1,45 @@
+//! An output file that appears only once it is complete. Used by `snapshot save` and `backup save`.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use kelson::internal::base::os;
+use kelson::internal::storage::fs::parent_of;
+use kelson::internal::storage::temp_dir::ScratchDir;
+
+/// A file that is written in a scratch directory beside its destination. Commands that overlap
+/// therefore share no file, and the next command deletes what a killed one has left.
+pub struct StagedFile<'a> {
+    destination: &'a Path,
+    scratch: ScratchDir,
+}
+
+impl<'a> StagedFile<'a> {
+    /// Creates the scratch directory. Rejects a device, a pipe or a link to a descriptor, such as
+    /// `/dev/stdout`, because the rename would replace that name and the reader would receive nothing.
+    pub fn new(file: &'a str) -> Result<Self, String> {
+        let destination = Path::new(file);
+        if os::fs::leads_to_descriptor(destination) || fs::metadata(file).is_ok_and(|target| !target.is_file()) {
+            return Err(format!(
+                "cannot save to {file}: give the name of a regular file, not a directory, device, pipe or standard output"
+            ));
+        }
+        let scratch = ScratchDir::create_in(parent_of(destination));
+        Ok(Self { destination, scratch: scratch.map_err(|error| format!("cannot write {file}: {error}"))? })
+    }
+
+    /// Returns the path to write to.
+    pub fn path(&self) -> PathBuf {
+        self.scratch.path().join("snapshot.part")
+    }
+
+    /// Durably renames the file, which the caller has synced, to its destination.
+    pub fn commit(self) -> Result<(), String> {
+        fs::rename(self.path(), self.destination)
+            .map_err(|error| format!("cannot rename the snapshot to {}: {error}", self.destination.display()))?;
+        let dir = parent_of(self.destination);
+        File::open(dir)
+            .and_then(|dir| dir.sync_all())
+            .map_err(|error| format!("cannot sync {}: {error}", dir.display()))
+    }
+}
