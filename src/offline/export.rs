@@ -25,7 +25,7 @@ use crate::storage::data_dir::{DataDir, ETCD_DB, ETCD_WAL};
 use crate::storage::etcd_snapshot::Member;
 use crate::storage::etcd_wal::{self, ConfState, HardState, Snapshot};
 use crate::storage::fs::progress::{self, ProgressCallback};
-use crate::storage::fs::{self, Disk, Kind, OpenMode, RealDisk};
+use crate::storage::fs::{self, Disk, Kind, Lock, OpenMode, RealDisk};
 
 /// Length of the hash at the end of a snapshot file. A database file has no hash.
 const HASH_BYTES: u64 = 32;
@@ -87,12 +87,29 @@ pub fn export(
         users: store.auth().load().users().count(),
     };
     let members = initial_members(config)?;
+    let _lock = claim(&*disk, data_dir)?;
     let sizes = store.sizes();
     let disk = progress::wrap(disk, sizes.live_bytes + sizes.history_bytes, on_progress);
     write_data_dir(&disk, config, data_dir, &store, applied, &members).map_err(|reason| {
         format!("cannot finish writing {} ({reason}): remove it before you try again", data_dir.display())
     })?;
     Ok(summary)
+}
+
+/// Locks the database's directory against another export, and checks that none has filled
+/// `data_dir` while the source was being loaded.
+fn claim(disk: &dyn Disk, data_dir: &Path) -> Result<Option<Box<dyn Lock>>, String> {
+    let db = data_dir.join(ETCD_DB);
+    let dir = fs::parent_of(&db);
+    disk.create_dir_all(dir).map_err(|error| format!("cannot create {}: {error}", dir.display()))?;
+    let lock = match disk.lock(dir) {
+        Ok(None) => return Err(format!("another process is writing to {}", data_dir.display())),
+        Ok(lock) => lock,
+        // Some network file systems cannot lock a directory. The check below then has to suffice.
+        Err(_) => None,
+    };
+    restore::ensure_vacant(disk, "--data-dir", data_dir).map_err(|error| error.to_string())?;
+    Ok(lock)
 }
 
 /// Loads a snapshot file. Unlike a restore, it keeps a downgrade, which selects the format for etcd.

@@ -454,6 +454,22 @@ async fn overlapping_saves_share_no_file_and_a_killed_one_is_cleaned_up() {
     stdout_of(KELSON, &["snapshot", "status", &file]);
 }
 
+#[tokio::test]
+async fn export_refuses_a_directory_that_another_export_is_writing() {
+    let scratch = Scratch::new();
+    let member = Member::temporary(KELSON, "m").started().await;
+    let file = scratch.path("s.db");
+    stdout_of(KELSON, &["snapshot", "save", &file, "--endpoints", &member.client_url]);
+    let export = ["export", "etcd-data-dir", &file, "--data-dir", &scratch.path("etcd")];
+    let snap = scratch.path("etcd/member/snap");
+    fs::create_dir_all(&snap).unwrap();
+    let other = fs::File::open(&snap).unwrap();
+    other.lock().unwrap();
+    assert!(stderr_of_failure(&export).contains("another process is writing"));
+    other.unlock().unwrap();
+    stdout_of(KELSON, &export);
+}
+
 #[test]
 fn failed_save_reports_cause_and_leaves_no_file() {
     let scratch = Scratch::new();
