@@ -88,6 +88,12 @@ def await_agreement(members: list[Member]) -> None:
         raise RuntimeError(f"the members' hashes differ at revision {revision}: {hashes}")
 
 
+def finished_children_seconds() -> float:
+    """Returns the CPU time of the child processes that have exited."""
+    times = os.times()
+    return times.children_user + times.children_system
+
+
 def run(trial: Trial) -> Samples:
     if trial.server == "etcd":
         return
@@ -108,10 +114,21 @@ def run(trial: Trial) -> Samples:
                 time.sleep(FAULT_SHARE * seconds / 2)
             for member in members:
                 member.await_put()
+            pids = [member.pid for member in members]
+            members_before = host.cpu_seconds(*pids)
+            generators_before = finished_children_seconds()
+            stolen_before = host.stolen_seconds()
             with kubernetes.running(trial, members, nodes, (1 - FAULT_SHARE) * seconds, seeds) as generators:
                 members[0].call("kv/compaction", revision=compact_to)
                 compact_to = members[0].revision()
                 reports = [(stream, json.loads(host.output(process))) for stream, process in generators]
+            # These values are not judged. They show whether a longer delay comes from the members or the host.
+            context = {
+                "CPU, s, members": host.cpu_seconds(*pids) - members_before,
+                "CPU, s, generators": finished_children_seconds() - generators_before,
+                "CPU, s, stolen by the hypervisor": host.stolen_seconds() - stolen_before,
+                "Host's fsync, ms": host.fsync_ms(trial.directory),
+            }
             await_agreement(members)
 
             p50, p99 = kubernetes.event_delays_ms(reports, "Node leases")
@@ -124,8 +141,9 @@ def run(trial: Trial) -> Samples:
             for key, value in sample.items():
                 series[key].append(value)
             if cycle == 0:
-                print("cycle, fault:", *(f"{metric}, {row}" for metric, row in sample), sep=" | ")
-            print(f"{cycle + 1}, {fault.__name__}:", *map(tables.number, sample.values()), sep=" | ", flush=True)
+                print("cycle, fault:", *(f"{metric}, {row}" for metric, row in sample), *context, sep=" | ")
+            figures = map(tables.number, [*sample.values(), *context.values()])
+            print(f"{cycle + 1}, {fault.__name__}:", *figures, sep=" | ", flush=True)
     print(host.run(trial.binary, "backup", "drill", f"--from={backups}"))
 
     growing = [key for key, values in series.items() if LIMITS[key[0]].is_exceeded(values)]
