@@ -28,7 +28,7 @@ use crate::raft::log_store;
 use crate::state::meta::{AuthMeta, FORMAT, LeaseMeta, Meta, REVISION_MAX, UserMeta};
 use crate::state::{Revision, Store};
 use crate::storage::backend::RevisionKey;
-use crate::storage::data_dir::{self, DataDir};
+use crate::storage::data_dir::{self, DataDir, RestoreClaim};
 use crate::storage::data_file::DataFiles;
 use crate::storage::etcd_snapshot::{self, Bucket, SnapshotReader};
 use crate::storage::fs::{Disk, RealDisk, encrypted};
@@ -204,20 +204,17 @@ pub(super) fn fill_directory(
     config: &Config,
     fill: impl FnOnce(DataDir) -> Result<(DataDir, Restored), Error>,
 ) -> Result<Restored, Error> {
-    use crate::storage::data_dir::Error::{InUse, OrphanWal};
     let data_dir = check_target_on(&*disk, config)?;
     // Claim the directories first, so that no other process fills them during a slow read.
-    let was_created = data_dir::begin_restore(&*disk, data_dir)?;
-    let opened = DataDir::open_for_restore(disk.clone(), data_dir, config.wal_dir.as_deref()).map_err(Error::from);
-    match opened.and_then(fill) {
+    let mut claim = RestoreClaim::begin(disk, data_dir)?;
+    match claim.open(config.wal_dir.as_deref()).map_err(Error::from).and_then(fill) {
         Ok((mut dir, summary)) => {
             dir.finish_restore().map_err(|error| incomplete(data_dir, error.to_string()))?;
             Ok(summary)
         }
-        // Never remove files that another process may have open.
-        Err(error @ (Error::Incomplete { .. } | Error::DataDir(InUse { .. } | OrphanWal { .. }))) => Err(error),
+        Err(error @ Error::Incomplete { .. }) => Err(error),
         Err(error) => {
-            data_dir::abort_restore(&*disk, data_dir, config.wal_dir.as_deref(), was_created)?;
+            claim.abort()?;
             Err(error)
         }
     }
@@ -230,8 +227,7 @@ pub(super) fn fill_directory(
 #[cfg(feature = "simulation")]
 pub fn restore_simulated(disk: &Arc<dyn Disk>, config: &Config, file: &SnapshotReader) -> Result<(), Error> {
     let data_dir = check_target_on(&**disk, config)?;
-    data_dir::begin_restore(&**disk, data_dir)?;
-    let dir = DataDir::open_for_restore(disk.clone(), data_dir, config.wal_dir.as_deref())?;
+    let dir = RestoreClaim::begin(disk.clone(), data_dir)?.open(config.wal_dir.as_deref())?;
     let (mut dir, _) = restore_into(config, dir, file, &Source::default(), false, &|_, _| ())?;
     Ok(dir.finish_restore()?)
 }

@@ -87,7 +87,8 @@ pub fn export(
         users: store.auth().load().users().count(),
     };
     let members = initial_members(config)?;
-    let _lock = claim(&*disk, data_dir)?;
+    let _wal_lock = config.wal_dir.as_deref().map(|dir| claim(&*disk, "--wal-dir", dir, dir)).transpose()?;
+    let _member_lock = claim(&*disk, "--data-dir", data_dir, fs::parent_of(&data_dir.join(ETCD_WAL)))?;
     let sizes = store.sizes();
     let disk = progress::wrap(disk, sizes.live_bytes + sizes.history_bytes, on_progress);
     write_data_dir(&disk, config, data_dir, &store, applied, &members).map_err(|reason| {
@@ -96,19 +97,17 @@ pub fn export(
     Ok(summary)
 }
 
-/// Locks the database's directory against another export, and checks that none has filled
-/// `data_dir` while the source was being loaded.
-fn claim(disk: &dyn Disk, data_dir: &Path) -> Result<Option<Box<dyn Lock>>, String> {
-    let db = data_dir.join(ETCD_DB);
-    let dir = fs::parent_of(&db);
-    disk.create_dir_all(dir).map_err(|error| format!("cannot create {}: {error}", dir.display()))?;
-    let lock = match disk.lock(dir) {
-        Ok(None) => return Err(format!("another process is writing to {}", data_dir.display())),
+/// Locks `locked`, as a restore and a start do, and checks that no other process has filled `dir`,
+/// the value of `flag`, while the source was being loaded.
+fn claim(disk: &dyn Disk, flag: &'static str, dir: &Path, locked: &Path) -> Result<Option<Box<dyn Lock>>, String> {
+    disk.create_dir_all(locked).map_err(|error| format!("cannot create {}: {error}", locked.display()))?;
+    let lock = match disk.lock(locked) {
+        Ok(None) => return Err(format!("another process is writing to {}", dir.display())),
         Ok(lock) => lock,
         // Some network file systems cannot lock a directory. The check below then has to suffice.
         Err(_) => None,
     };
-    restore::ensure_vacant(disk, "--data-dir", data_dir).map_err(|error| error.to_string())?;
+    restore::ensure_vacant(disk, flag, dir).map_err(|error| error.to_string())?;
     Ok(lock)
 }
 

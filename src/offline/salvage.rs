@@ -19,7 +19,7 @@ use crate::persist::applied_state::{AppliedState, LoadedState};
 use crate::persist::snapshot::StateView;
 use crate::raft::force_new_cluster;
 use crate::state::meta::Meta;
-use crate::storage::data_dir::{self, DataDir};
+use crate::storage::data_dir::{self, DataDir, RestoreClaim};
 use crate::storage::data_file::{DataFiles, is_data_loss};
 use crate::storage::fs::{Disk, RealDisk};
 use crate::storage::wal::salvage::{SalvageResult, last_synced, salvage};
@@ -72,17 +72,18 @@ pub fn recover(config: &Config, source_dir: &Path, source_wal_dir: Option<&Path>
         ));
     }
     let data_dir = config.data_dir.clone().unwrap_or_default();
-    let was_created = data_dir::begin_restore(&*disk, &data_dir).map_err(to_message)?;
+    // `--wal-dir` is claimed after the read, because it may be the empty `--from-wal-dir`.
+    let claim = RestoreClaim::begin(disk, &data_dir).map_err(to_message)?;
     let (state, report) = match read_intact(config, dir, &data_dir) {
         Ok(salvaged) => salvaged,
         Err(reason) => {
-            return Err(match data_dir::abort_restore(&*disk, &data_dir, None, was_created) {
+            return Err(match claim.abort() {
                 Ok(()) => reason,
                 Err(error) => format!("{reason}; {error}"),
             });
         }
     };
-    write_data_dir(config, disk, &data_dir, &state).map_err(|reason| {
+    write_data_dir(config, claim, &state).map_err(|reason| {
         format!("cannot finish writing {} ({reason}): remove it before you try again", data_dir.display())
     })?;
     Ok(report)
@@ -179,9 +180,9 @@ fn newest_state(member: &StoppedMember) -> Result<(Option<LoadedState>, Vec<Stri
     listed.err().or(failure).map_or(Ok((newest, corruptions)), |error| Err(error.to_string()))
 }
 
-fn write_data_dir(config: &Config, disk: Arc<dyn Disk>, data_dir: &Path, state: &StateView) -> Result<(), String> {
+fn write_data_dir(config: &Config, mut claim: RestoreClaim, state: &StateView) -> Result<(), String> {
     let to_message = |error: data_dir::Error| error.to_string();
-    let dir = DataDir::open_for_restore(disk, data_dir, config.wal_dir.as_deref());
+    let dir = claim.open(config.wal_dir.as_deref());
     let mut dir = dir.and_then(|dir| dir.unlock(&config.encryption)).map_err(to_message)?;
     identity::save_ids(&dir, config.member_id(), config.cluster_id()).map_err(|error| error.to_string())?;
     dir.set_restored(true).map_err(to_message)?;

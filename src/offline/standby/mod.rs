@@ -90,15 +90,16 @@ impl Standby {
             return Err(recovery_error("no directory to migrate into; set --data-dir"));
         };
         let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-        if !data_dir::is_restoring(&*disk, data_dir)? {
+        let dir = if data_dir::is_restoring(&*disk, data_dir)? {
+            DataDir::open_for_restore(disk, data_dir, config.wal_dir.as_deref())?
+        } else {
             restore::ensure_vacant(&*disk, "--data-dir", data_dir).map_err(recovery_error)?;
             if let Some(wal_dir) = &config.wal_dir {
                 restore::ensure_vacant(&*disk, "--wal-dir", wal_dir).map_err(recovery_error)?;
             }
-            data_dir::begin_restore(&*disk, data_dir)?;
-        }
-        let mut dir =
-            DataDir::open_for_restore(disk, data_dir, config.wal_dir.as_deref())?.unlock(&config.encryption)?;
+            data_dir::RestoreClaim::begin(disk, data_dir)?.open(config.wal_dir.as_deref())?
+        };
+        let mut dir = dir.unlock(&config.encryption)?;
         let state = if dir.is_new() { None } else { Some(State::open(config, &mut dir)?) };
         let recorded = MemberFlags::load_or_record(&dir, config, state.as_ref().map(|state| &state.applied_state))?;
         let mut standby = Self { config: recorded.complete(config, given)?, dir, state };

@@ -2,18 +2,14 @@
 //! from etcd. A marker is made durable before the first write and removed after the last, so no
 //! member starts on partial data.
 
-use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::Path;
 
 use super::error::io_error;
-use super::keys::KEY_FILES;
 use super::{
-    DataDir, Error, IMPORTING, LOCK, LOST_AND_FOUND, MEMBER, Paths, RESTORING, UNSTARTED, VERSION, WAL_OF_IMPORT,
-    ensure_dir, etcd_files, ignore_not_writable, kind, list, locks, pairing, parse_wal_file_name, remove_all,
-    set_marker,
+    DataDir, Error, IMPORTING, LOCK, LOST_AND_FOUND, Paths, RESTORING, UNSTARTED, VERSION, WAL_OF_IMPORT, etcd_files,
+    ignore_not_writable, kind, list, locks, pairing, parse_wal_file_name, remove_all, set_marker,
 };
-use crate::storage::fs::{self, Disk, Kind};
+use crate::storage::fs::{Disk, Kind};
 
 /// Prefix of the temporary directory that an earlier release's restore may leave in its target.
 pub const TEMP_DIR_PREFIX: &str = ".kelson-restore-";
@@ -42,17 +38,27 @@ const VACANT_DEPTH_MAX: u32 = 3;
 /// only leftovers from a removed or emptied `member/`.
 pub fn is_vacant(disk: &dyn Disk, data_dir: &Path) -> Result<bool, Error> {
     for name in list(disk, data_dir)? {
-        let is_leftover = LEFTOVERS.contains(&name.as_str()) || name.starts_with(TEMP_DIR_PREFIX);
-        if !is_leftover && !is_empty_tree(disk, &data_dir.join(name), VACANT_DEPTH_MAX)? {
+        if !is_leftover(disk, data_dir, &name)? {
             return Ok(false);
         }
     }
     Ok(true)
 }
 
+/// Returns true if a vacant `data_dir` may have the entry `name`.
+pub(super) fn is_leftover(disk: &dyn Disk, data_dir: &Path, name: &str) -> Result<bool, Error> {
+    let is_known = LEFTOVERS.contains(&name) || name.starts_with(TEMP_DIR_PREFIX);
+    Ok(is_known || is_empty_tree(disk, &data_dir.join(name), VACANT_DEPTH_MAX)?)
+}
+
 /// Like [`is_vacant`], for a `--wal-dir`.
 pub fn is_vacant_for_wal(disk: &dyn Disk, wal_dir: &Path) -> Result<bool, Error> {
-    Ok(list(disk, wal_dir)?.iter().all(|name| name == LOST_AND_FOUND || name == LOCK))
+    Ok(list(disk, wal_dir)?.iter().all(|name| is_wal_leftover(name)))
+}
+
+/// Returns true if a vacant `--wal-dir` may have the entry `name`.
+pub(super) fn is_wal_leftover(name: &str) -> bool {
+    name == LOST_AND_FOUND || name == LOCK
 }
 
 /// Returns true if `path` is a directory that contains only directories.
@@ -66,72 +72,6 @@ fn is_empty_tree(disk: &dyn Disk, path: &Path, depth: u32) -> Result<bool, Error
         }
     }
     Ok(true)
-}
-
-/// Durably marks a vacant directory as the target of a restore. Returns true if the directory had
-/// to be created.
-pub fn begin_restore(disk: &dyn Disk, data_dir: &Path) -> Result<bool, Error> {
-    let is_created = kind(disk, data_dir)?.is_none();
-    if is_created {
-        // Rename the directory into place so that it never exists without its marker. Strip any
-        // trailing slash, which would put `.new` inside it.
-        let mut staging = data_dir.components().collect::<PathBuf>().into_os_string();
-        staging.push(".new");
-        let staging = Path::new(&staging);
-        // An interrupted attempt leaves only the marker. Anything else belongs to the operator.
-        if list(disk, staging)?.iter().any(|name| name != RESTORING) {
-            let reason = io::Error::other(format!("{} is in the way: move it away", staging.display()));
-            return Err(io_error("create", data_dir)(reason));
-        }
-        ensure_dir(disk, staging)?;
-        set_marker(disk, &staging.join(RESTORING), true)?;
-        disk.rename(staging, data_dir).map_err(io_error("rename", staging))?;
-        let parent = fs::parent_of(data_dir);
-        disk.sync_dir(parent).map_err(io_error("sync", parent))?;
-    }
-    ignore_not_writable(set_marker(disk, &data_dir.join(RESTORING), true))?;
-    let member = data_dir.join(MEMBER);
-    ensure_dir(disk, &member)?;
-    set_marker(disk, &member.join(RESTORING), true)?;
-    Ok(is_created)
-}
-
-/// Undoes [`begin_restore`] and removes what was written since. The directory must be closed.
-pub fn abort_restore(disk: &dyn Disk, data_dir: &Path, wal_dir: Option<&Path>, is_created: bool) -> Result<(), Error> {
-    let paths = Paths::new(data_dir, wal_dir);
-    let is_wal = |name: &str| name == LOCK || pairing::is_label(name) || parse_wal_file_name(name).is_some();
-    remove_where(disk, &paths.wal, is_wal)?;
-    empty_dir(disk, &paths.member).map_err(io_error("empty", &paths.member))?;
-    for name in [LOCK, VERSION] {
-        ignore_not_writable(set_marker(disk, &data_dir.join(name), false))?;
-    }
-    // Remove the markers last, so that partial data is never mistaken for a member.
-    set_marker(disk, &paths.member.join(RESTORING), false)?;
-    remove_dir_unless_mounted(disk, &paths.member).map_err(io_error("remove", &paths.member))?;
-    ignore_not_writable(set_marker(disk, &data_dir.join(RESTORING), false))?;
-    if is_created { remove_all(disk, data_dir).map_err(io_error("remove", data_dir)) } else { Ok(()) }
-}
-
-/// Removes what a restore from backups has left if it was interrupted before it gave the directory an
-/// identity and a WAL. Leaves every other directory as it is. Fails if that restore still runs.
-pub fn discard_interrupted_replay(disk: &Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), Error> {
-    super::check_paths(data_dir, wal_dir)?;
-    let paths = Paths::new(data_dir, wal_dir);
-    let names = list(&**disk, &paths.member)?;
-    let is_bookkeeping = |name: &str| [RESTORING, LOCK, LOST_AND_FOUND].contains(&name) || pairing::is_label(name);
-    let is_from_replay = |name: &String| {
-        is_bookkeeping(name)
-            || KEY_FILES.contains(&name.trim_end_matches(".new"))
-            || [&paths.state, &paths.wal].contains(&&paths.member.join(name))
-    };
-    if names.iter().any(|name| name == RESTORING)
-        && names.iter().all(is_from_replay)
-        && list(&**disk, &paths.wal)?.iter().all(|name| is_bookkeeping(name))
-    {
-        drop(DataDir::open_for_restore(disk.clone(), data_dir, wal_dir)?);
-        abort_restore(&**disk, data_dir, wal_dir, false)?;
-    }
-    Ok(())
 }
 
 impl DataDir {
@@ -193,33 +133,11 @@ impl DataDir {
 }
 
 /// Durably removes the entries of `dir` that match `should_remove`.
-fn remove_where(disk: &dyn Disk, dir: &Path, should_remove: impl Fn(&str) -> bool) -> Result<(), Error> {
+pub(super) fn remove_where(disk: &dyn Disk, dir: &Path, should_remove: impl Fn(&str) -> bool) -> Result<(), Error> {
     let mut names = list(disk, dir)?;
     names.retain(|name| name != LOST_AND_FOUND && should_remove(name));
     for path in names.iter().map(|name| dir.join(name)) {
         remove_all(disk, &path).map_err(io_error("remove", &path))?;
     }
     if names.is_empty() { Ok(()) } else { disk.sync_dir(dir).map_err(io_error("sync", dir)) }
-}
-
-/// Durably removes everything in `dir` except the marker and mount points.
-fn empty_dir(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
-    for name in disk.read_dir(dir)?.iter().filter(|name| *name != RESTORING && *name != LOST_AND_FOUND) {
-        let path = dir.join(name);
-        if disk.kind(&path)? == Some(Kind::Dir) {
-            empty_dir(disk, &path)?;
-            remove_dir_unless_mounted(disk, &path)?;
-        } else {
-            disk.remove(&path)?;
-        }
-    }
-    disk.sync_dir(dir)
-}
-
-/// Removes an emptied directory, unless it is a mount point or symbolic link, or permission is
-/// denied.
-fn remove_dir_unless_mounted(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
-    use io::ErrorKind::{DirectoryNotEmpty, NotADirectory, PermissionDenied, ReadOnlyFilesystem, ResourceBusy};
-    let tolerated = [DirectoryNotEmpty, NotADirectory, PermissionDenied, ReadOnlyFilesystem, ResourceBusy];
-    disk.remove_dir(dir).or_else(|error| if tolerated.contains(&error.kind()) { Ok(()) } else { Err(error) })
 }

@@ -5,6 +5,7 @@
 //! locked too, and are created when startup is committed.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::error::io_error;
@@ -24,11 +25,12 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Number of attempts after which the wait is logged.
 const SILENT_ATTEMPTS: u32 = 20;
 
-/// The locks held on one data directory.
+/// The locks held on one data directory. A lock is released when its last clone is dropped.
+#[derive(Clone)]
 pub(super) struct Locks {
     /// True for read-only access, which takes shared locks.
     is_shared: bool,
-    held: Vec<(PathBuf, Box<dyn Lock>)>,
+    held: Vec<(PathBuf, Arc<dyn Lock>)>,
 }
 
 impl Locks {
@@ -97,12 +99,13 @@ impl Locks {
         if self.held.iter().any(|(held, _)| is_same_dir(held, path)) {
             return Ok(());
         }
+        let was_dir = kind(disk, path)? == Some(fs::Kind::Dir);
         let mut attempts = 1;
         loop {
             check_cancelled().map_err(io_error("lock", path))?;
             let lock = if is_shared { disk.lock_shared(path) } else { disk.lock(path) };
             if let Some(lock) = lock.map_err(io_error("lock", path))? {
-                self.held.push((path.to_owned(), lock));
+                self.held.push((path.to_owned(), lock.into()));
                 return Ok(());
             }
             let pid = fs::read(disk, &dir.join(LOCK)).ok();
@@ -119,6 +122,10 @@ impl Locks {
             }
             attempts += 1;
             std::thread::sleep(RETRY_DELAY);
+            // A failed restore removes its directories, and locking a missing path would create a file.
+            if was_dir && kind(disk, path)?.is_none() {
+                return Err(Error::InUse { dir: dir.to_owned(), pid });
+            }
         }
     }
 }

@@ -48,6 +48,7 @@ mod locks;
 mod misplaced;
 mod pairing;
 mod quarantine;
+mod restore_claim;
 mod survey;
 mod takeover;
 #[cfg(test)]
@@ -70,13 +71,12 @@ use crate::storage::encryption::Cipher;
 
 pub use self::error::Error;
 pub use self::etcd_files::{EtcdFiles, frozen_database_note};
-pub use self::filling::{
-    TEMP_DIR_PREFIX, abort_restore, begin_restore, discard_interrupted_replay, is_vacant, is_vacant_for_wal,
-};
+pub use self::filling::{TEMP_DIR_PREFIX, is_vacant, is_vacant_for_wal};
 pub use self::keys::check_keys;
 pub use self::leftovers::list_leftovers;
 pub use self::lifecycle::{Lifecycle, Stage};
 pub use self::misplaced::{find_member_nearby, find_misplaced_member};
+pub use self::restore_claim::{RestoreClaim, discard_interrupted_replay};
 pub use self::survey::{Contents, check_wal_writable, classify, is_restoring};
 pub use self::takeover::Takeover;
 pub use self::volumes::Volumes;
@@ -173,7 +173,7 @@ impl DataDir {
         Self::open_for(Purpose::Start, disk, data_dir, wal_dir)
     }
 
-    /// Opens a directory that [`begin_restore`] has marked.
+    /// Reopens a directory that an earlier [`RestoreClaim`] has marked.
     pub fn open_for_restore(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
         Self::open_for(Purpose::Restore, disk, data_dir, wal_dir)
     }
@@ -214,9 +214,20 @@ impl DataDir {
     }
 
     fn open_for(purpose: Purpose, disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
+        let locks = Locks::new(matches!(purpose, Purpose::Read | Purpose::Salvage));
+        Self::open_with_locks(purpose, disk, data_dir, wal_dir, locks)
+    }
+
+    /// Opens the directory, and adds to `locks` those that the caller does not hold yet.
+    fn open_with_locks(
+        purpose: Purpose,
+        disk: Arc<dyn Disk>,
+        data_dir: &Path,
+        wal_dir: Option<&Path>,
+        mut locks: Locks,
+    ) -> Result<Self, Error> {
         let paths = Paths::new(data_dir, wal_dir);
         check_paths(data_dir, wal_dir)?;
-        let mut locks = Locks::new(matches!(purpose, Purpose::Read | Purpose::Salvage));
         locks.acquire_existing(&*disk, &paths)?;
         let is_provisional = purpose == Purpose::Start && kind(&*disk, &paths.member.join(IMPORTING))?.is_some();
         if is_provisional {

@@ -65,7 +65,7 @@ pub fn check_wal_writable(disk: &dyn Disk, data_dir: &Path, wal_dir: Option<&Pat
     Survey::scan(disk, &Paths::new(data_dir, wal_dir))?.check_writable()
 }
 
-/// Returns true if a restore started by [`super::begin_restore`] has not finished.
+/// Returns true if a restore started by [`super::RestoreClaim::begin`] has not finished.
 pub fn is_restoring(disk: &dyn Disk, data_dir: &Path) -> Result<bool, Error> {
     Survey::scan(disk, &Paths::new(data_dir, None))?.is_restoring()
 }
@@ -133,6 +133,10 @@ impl<'a> Survey<'a> {
     /// Validates a restore target. `kelson migrate` reopens its directory, and resumes if the
     /// initial snapshot is complete.
     fn validate_restore(&self) -> Result<bool, Error> {
+        // Another restore has finished or removed the directory while this one waited for the locks.
+        if !self.is_restoring()? {
+            return Err(Error::InUse { dir: self.paths.root.clone(), pid: None });
+        }
         let is_legacy = self.labels.incarnation().is_none() && self.has_state_dir;
         let is_populated = match self.has_wal() {
             true => self.has(VERSION) || is_legacy && self.has_outer_version,

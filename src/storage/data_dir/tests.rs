@@ -183,15 +183,19 @@ fn existing_member_without_wal_directory_is_rejected() {
     assert!(!disk.exists(Path::new("/mistyped")).unwrap());
 }
 
+fn claim(disk: &SimDisk, data_dir: &str) -> Result<RestoreClaim, Error> {
+    RestoreClaim::begin(Arc::new(disk.clone()), Path::new(data_dir))
+}
+
 #[test]
 fn restore_target_is_created_with_its_marker() {
     for path in ["/new", "/new/", "/a/./new//"] {
         let disk = SimDisk::new();
         disk.create_dir_all(Path::new("/a")).unwrap();
-        assert!(begin_restore(&disk, Path::new(path)).unwrap());
+        let claim = claim(&disk, path).unwrap();
         assert!(is_restoring(&disk, Path::new(path)).unwrap(), "{path}");
         disk.create_dir_all(&Path::new(path).join("member/state")).unwrap();
-        abort_restore(&disk, Path::new(path), None, true).unwrap();
+        claim.abort().unwrap();
         assert_eq!(disk.read_dir(Path::new("/a")).unwrap(), Vec::<String>::new());
     }
 }
@@ -201,10 +205,74 @@ fn restore_target_is_created_with_its_marker() {
 fn restore_does_not_take_over_existing_dot_new_directory() {
     let disk = SimDisk::new();
     disk.create_dir_all(Path::new("/data.new/member")).unwrap();
-    let error = begin_restore(&disk, Path::new("/data")).unwrap_err().to_string();
+    let error = claim(&disk, "/data").err().unwrap().to_string();
     assert!(error.contains("/data.new is in the way"), "{error}");
     assert_eq!(disk.kind(Path::new("/data")).unwrap(), None);
     assert!(disk.exists(Path::new("/data.new/member")).unwrap());
+}
+
+#[test]
+fn overlapping_commands_leave_a_claimed_or_restored_directory_unchanged() {
+    let disk = SimDisk::new();
+    let shared: Arc<dyn Disk> = Arc::new(disk.clone());
+    let data = Path::new("/data");
+    let assert_refuses_others = || {
+        let before = files(&disk);
+        assert!(matches!(claim(&disk, "/data"), Err(Error::InUse { .. })));
+        assert!(matches!(DataDir::open_for_restore(shared.clone(), data, None), Err(Error::InUse { .. })));
+        assert!(matches!(discard_interrupted_replay(&shared, data, None), Ok(()) | Err(Error::InUse { .. })));
+        assert_eq!(files(&disk), before);
+    };
+    let mut first = claim(&disk, "/data").unwrap();
+    assert_refuses_others();
+    let mut dir = first.open(None).unwrap();
+    Wal::open(dir.disk().clone(), dir.wal_dir(), WalOptions::in_memory(Clock::system())).unwrap();
+    dir.finish_restore().unwrap();
+    drop((dir, first));
+    assert_refuses_others();
+}
+
+#[test]
+fn restore_does_not_mark_the_directory_of_a_starting_member() {
+    let disk = SimDisk::new();
+    let _starting = open(&disk);
+    let before = files(&disk);
+    assert!(matches!(claim(&disk, "/data"), Err(Error::InUse { .. })));
+    assert_eq!(files(&disk), before);
+}
+
+#[test]
+fn failed_restore_removes_only_its_own_files() {
+    let disk = SimDisk::new();
+    let mut first = claim(&disk, "/data").unwrap();
+    drop(first.open(Some(Path::new("/data/disk/wal"))).unwrap());
+    first.abort().unwrap();
+    assert!(!disk.exists(Path::new("/data")).unwrap());
+
+    let mut second = claim(&disk, "/data").unwrap();
+    put(&disk, "/data/notes", b"text");
+    put(&disk, "/wal/0000000000000001.log", b"another member's");
+    assert!(matches!(second.open(Some(Path::new("/wal"))), Err(Error::InUse { .. })));
+    second.abort().unwrap();
+    assert_eq!(disk.read_dir(Path::new("/data")).unwrap(), ["notes"]);
+    assert_eq!(disk.read_dir(Path::new("/wal")).unwrap(), ["0000000000000001.log"]);
+}
+
+#[test]
+fn restore_target_may_be_inside_its_wal_directory() {
+    let disk = SimDisk::new();
+    let dir = claim(&disk, "/volume/data").unwrap().open(Some(Path::new("/volume"))).unwrap();
+    assert!(dir.is_new());
+}
+
+#[test]
+fn marker_of_a_killed_recovery_is_not_discarded() {
+    let disk = SimDisk::new();
+    drop(claim(&disk, "/data").unwrap());
+    put(&disk, "/data/kelson-scratch-1/in-use", b"");
+    let shared: Arc<dyn Disk> = Arc::new(disk.clone());
+    discard_interrupted_replay(&shared, Path::new("/data"), None).unwrap();
+    assert!(is_restoring(&disk, Path::new("/data")).unwrap());
 }
 
 /// Returns every path on the disk, with the checksum of each file.

@@ -455,17 +455,21 @@ async fn overlapping_saves_share_no_file_and_a_killed_one_is_cleaned_up() {
 }
 
 #[tokio::test]
-async fn export_refuses_a_directory_that_another_export_is_writing() {
+async fn export_and_restore_leave_a_directory_that_another_process_is_writing() {
     let scratch = Scratch::new();
     let member = Member::temporary(KELSON, "m").started().await;
     let file = scratch.path("s.db");
     stdout_of(KELSON, &["snapshot", "save", &file, "--endpoints", &member.client_url]);
     let export = ["export", "etcd-data-dir", &file, "--data-dir", &scratch.path("etcd")];
-    let snap = scratch.path("etcd/member/snap");
-    fs::create_dir_all(&snap).unwrap();
-    let other = fs::File::open(&snap).unwrap();
+    let member_dir = scratch.path("etcd/member");
+    fs::create_dir_all(&member_dir).unwrap();
+    let other = fs::File::open(&member_dir).unwrap();
     other.lock().unwrap();
     assert!(stderr_of_failure(&export).contains("another process is writing"));
+    let restore = ["snapshot", "restore", &file, "--data-dir", &scratch.path("etcd")];
+    assert!(stderr_of_failure(&restore).contains("in use by another process"));
+    let same_wal_dir = ["export", "etcd-data-dir", &file, "--data-dir", &scratch.path("b"), "--wal-dir", &member_dir];
+    assert!(stderr_of_failure(&same_wal_dir).contains("another process is writing"));
     other.unlock().unwrap();
     stdout_of(KELSON, &export);
 }
