@@ -12,8 +12,8 @@
 //! ```
 
 use std::fmt::Write;
+use std::io;
 use std::path::Path;
-use std::{fs, io};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -23,6 +23,7 @@ use ring::digest::{SHA256, digest};
 use super::data_key::KEY_BYTES;
 use super::error::Error;
 use super::kms::Kms;
+use super::piped_keys;
 use crate::config::{Encryption, text};
 use crate::proto::keys::{Keeper as Kind, WrappedKey};
 
@@ -194,7 +195,7 @@ fn parse_kms(address: &str) -> Option<KeyProvider> {
 }
 
 fn read_file(path: &Path) -> Result<Vec<KeyProvider>, Error> {
-    let content = fs::read(path).and_then(|bytes| text::decode(&bytes).map_err(io::Error::other));
+    let content = piped_keys::read(path).and_then(|bytes| text::decode(&bytes).map_err(io::Error::other));
     let content = text::normalize_lines(&content.map_err(|source| Error::File { path: path.to_owned(), source })?);
     let lines = content.lines().map(str::trim).zip(1..).filter(|(line, _)| !line.is_empty() && !line.starts_with('#'));
     let providers = lines.map(|(line, number)| {
@@ -218,6 +219,8 @@ fn parse_key(line: &str) -> Option<KeyProvider> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     fn from_lines(lines: &str) -> Result<KeyProviders, Error> {

@@ -13,6 +13,7 @@ pub mod data_key;
 mod error;
 pub mod key_provider;
 mod kms;
+pub mod piped_keys;
 
 use std::io;
 use std::sync::Arc;

@@ -2,10 +2,12 @@
 //! subcommand must directly follow its parent and cannot be abbreviated.
 
 use std::ffi::OsString;
+use std::path::Path;
 use std::process::ExitCode;
 
 use kelson::config::mistakes::{characters, variables};
 use kelson::config::suggest::did_you_mean;
+use kelson::internal::storage::encryption::piped_keys;
 
 use super::help::full_name;
 use super::{Command, Flag, Kind, Matches, exit, resolve};
@@ -67,6 +69,9 @@ pub fn run(path: &[&'static Command], args: Vec<OsString>) -> ExitCode {
         Ok(matches) => matches,
         Err(reason) => return usage_error(path, &reason),
     };
+    if let Some(key_file) = matches.value("encryption-key-file") {
+        piped_keys::cache_if_pipe(Path::new(key_file));
+    }
     if let Some(run) = command.run {
         return super::report(super::block_on(run(matches)), "error");
     }

@@ -1,6 +1,7 @@
 //! Warns when `restore` makes a single-member cluster that the operator may not expect.
 
-use std::path::Path;
+use std::os::unix::fs::FileTypeExt;
+use std::path::{Path, PathBuf};
 
 use kelson::config::Encryption;
 use kelson::internal::storage::etcd_snapshot::SnapshotReader;
@@ -10,9 +11,12 @@ use crate::args::Matches;
 
 /// Returns the number of members that a snapshot file lists, or `None` if that is unknown.
 pub fn count_members(file: &Path, encryption: &Encryption) -> Option<usize> {
-    // Keys may come from a pipe, which can be read only once.
-    let is_rereadable = encryption.key_file.as_ref().is_none_or(|path| path.is_file());
-    let disk = is_rereadable.then(|| disk_for(encryption))?.ok()?;
+    // A device, such as a terminal, would ask for the keys again.
+    let is_device = |path: &PathBuf| path.metadata().is_ok_and(|file| file.file_type().is_char_device());
+    if encryption.key_file.as_ref().is_some_and(is_device) {
+        return None;
+    }
+    let disk = disk_for(encryption).ok()?;
     let reader = SnapshotReader::open_on(&*disk, file).ok()?;
     Some(reader.members().ok()?.len()).filter(|&count| count > 0)
 }

@@ -33,13 +33,34 @@ impl<'a> StagedFile<'a> {
         self.scratch.path().join("snapshot.part")
     }
 
+    /// Like [`Self::commit`], but fails if the destination exists.
+    pub fn commit_new(self) -> Result<(), String> {
+        match fs::hard_link(self.path(), self.destination) {
+            Ok(()) => self.sync_parent(),
+            // The destination exists, is a dangling symbolic link, or cannot be a hard link.
+            Err(_) => ensure_absent(self.destination).and_then(|()| self.commit()),
+        }
+    }
+
     /// Durably renames the file, which the caller has synced, to its destination.
     pub fn commit(self) -> Result<(), String> {
         fs::rename(self.path(), self.destination)
             .map_err(|error| format!("cannot rename the snapshot to {}: {error}", self.destination.display()))?;
+        self.sync_parent()
+    }
+
+    fn sync_parent(&self) -> Result<(), String> {
         let dir = parent_of(self.destination);
         File::open(dir)
             .and_then(|dir| dir.sync_all())
             .map_err(|error| format!("cannot sync {}: {error}", dir.display()))
+    }
+}
+
+/// Fails if `file` exists.
+pub fn ensure_absent(file: &Path) -> Result<(), String> {
+    match file.exists() {
+        true => Err(format!("{} already exists: choose another name, or move the file", file.display())),
+        false => Ok(()),
     }
 }

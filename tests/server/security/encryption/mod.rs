@@ -2,6 +2,7 @@
 //! and KMS outages.
 
 mod kms;
+mod pipes;
 pub mod repair;
 mod state;
 

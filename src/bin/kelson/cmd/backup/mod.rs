@@ -21,7 +21,7 @@ use crate::common::{KEY_FILE, KMS, WRITE_OUT, encryption, is_json, json_line};
 use crate::snapshot::backups::{open_location, replay};
 use crate::snapshot::plaintext::{self, OutputMode};
 use crate::snapshot::restore;
-use crate::snapshot::staged_file::StagedFile;
+use crate::snapshot::staged_file::{StagedFile, ensure_absent};
 
 /// The `backup` command group.
 pub const GROUP: Command = Command {
@@ -91,9 +91,7 @@ fn open(matches: &Matches) -> Result<(std::sync::Arc<dyn BackupStore>, Catalog),
 
 fn save(matches: &Matches) -> Result<String, CommandError> {
     let file = matches.single_arg("FILE").map_err(CommandError::Usage)?;
-    if Path::new(file).exists() {
-        return Err(CommandError::Failed(format!("{file} already exists: choose another name, or move the file")));
-    }
+    ensure_absent(Path::new(file))?;
     // An encrypted backup cannot be read without keys, so unencrypted output is the default only
     // for unencrypted backups.
     let (from, at, output) = (location(matches)?, matches.value("at"), OutputMode::new(matches)?);
@@ -101,7 +99,7 @@ fn save(matches: &Matches) -> Result<String, CommandError> {
     let staged = StagedFile::new(file).map_err(CommandError::Failed)?;
     let restored = replay(from, at, &encryption(matches), workspace).map_err(CommandError::Failed)?;
     restored.state.write(&output.disk(), &staged.path()).map_err(CommandError::failed)?;
-    staged.commit().map_err(CommandError::Failed)?;
+    staged.commit_new().map_err(CommandError::Failed)?;
     Ok(format!("Found {restored}\nSnapshot saved at {file}\n{}", output.notice()))
 }
 
