@@ -87,7 +87,9 @@ pub fn export(
         users: store.auth().load().users().count(),
     };
     let members = initial_members(config)?;
-    let _wal_lock = config.wal_dir.as_deref().map(|dir| claim(&*disk, "--wal-dir", dir, dir)).transpose()?;
+    // The claim of the data directory covers a WAL inside it.
+    let outer_wal_dir = config.wal_dir.as_deref().filter(|dir| fs::path_below(data_dir, dir).is_none());
+    let _wal_lock = outer_wal_dir.map(|dir| claim(&*disk, "--wal-dir", dir, dir)).transpose()?;
     let _member_lock = claim(&*disk, "--data-dir", data_dir, fs::parent_of(&data_dir.join(ETCD_WAL)))?;
     let sizes = store.sizes();
     let disk = progress::wrap(disk, sizes.live_bytes + sizes.history_bytes, on_progress);

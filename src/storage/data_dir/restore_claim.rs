@@ -73,16 +73,17 @@ impl RestoreClaim {
     pub fn abort(self) -> Result<(), Error> {
         let disk = &*self.disk;
         remove_restore(disk, &Paths::new(&self.data_dir, self.wal_dir.as_deref()))?;
+        ignore_not_writable(set_marker(disk, &self.data_dir.join(RESTORING), false))?;
         if !self.is_created {
             return Ok(());
         }
         // Without `member/` nothing is locked, and another process may already be writing here. Only
         // empty directories are removed.
-        let wal_dirs = self.wal_dir.iter().flat_map(|wal_dir| wal_dir.ancestors());
-        let inner_dirs = wal_dirs.take_while(|dir| dir.starts_with(&self.data_dir) && *dir != self.data_dir);
-        for dir in inner_dirs.chain([self.data_dir.as_path()]) {
-            if kind(disk, dir)?.is_some() {
-                remove_dir_unless_mounted(disk, dir).map_err(io_error("remove", dir))?;
+        let inner_wal = self.wal_dir.as_deref().and_then(|wal_dir| fs::path_below(&self.data_dir, wal_dir));
+        for inner in inner_wal.unwrap_or_default().ancestors() {
+            let dir: PathBuf = self.data_dir.join(inner).components().collect();
+            if kind(disk, &dir)?.is_some() {
+                remove_dir_unless_mounted(disk, &dir).map_err(io_error("remove", &dir))?;
             }
         }
         Ok(())
@@ -133,6 +134,10 @@ pub fn discard_interrupted_replay(disk: &Arc<dyn Disk>, data_dir: &Path, wal_dir
     if !is_unfinished_replay(&**disk, &paths)? {
         return Ok(());
     }
+    if let Some(wal_dir) = wal_dir {
+        // Fails while the WAL's volume is missing, because its files would stay behind.
+        ensure_dir(&**disk, wal_dir)?;
+    }
     let mut locks = Locks::new(false);
     locks.acquire_existing(&**disk, &paths)?;
     // The restore may have finished while this one waited for its locks.
@@ -161,15 +166,16 @@ fn is_unfinished_replay(disk: &dyn Disk, paths: &Paths) -> Result<bool, Error> {
     Ok(list(disk, &paths.wal)?.iter().all(|name| is_bookkeeping(name)))
 }
 
-/// Removes the files and markers of an unfinished restore. The caller holds the locks.
+/// Removes the files of an unfinished restore. The marker beside `member/` stays, so that no member
+/// starts empty if the next restore is refused. The caller holds the locks.
 fn remove_restore(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
     let is_wal = |name: &str| name == LOCK || pairing::is_label(name) || parse_wal_file_name(name).is_some();
     remove_where(disk, &paths.wal, is_wal)?;
     empty_dir(disk, &paths.member).map_err(io_error("empty", &paths.member))?;
-    // Remove the markers last, so that partial data is never mistaken for a member.
-    for name in [LOCK, VERSION, RESTORING] {
+    for name in [LOCK, VERSION] {
         ignore_not_writable(set_marker(disk, &paths.root.join(name), false))?;
     }
+    // Remove the marker last, so that partial data is never mistaken for a member.
     set_marker(disk, &paths.member.join(RESTORING), false)?;
     remove_dir_unless_mounted(disk, &paths.member).map_err(io_error("remove", &paths.member))
 }

@@ -350,6 +350,14 @@ pub fn parent_of(path: &Path) -> &Path {
     }
 }
 
+/// Returns `path` relative to `dir`, if their names show that it is `dir` or lies below it. Symbolic
+/// links are not resolved.
+pub fn path_below(dir: &Path, path: &Path) -> Option<PathBuf> {
+    let path = std::path::absolute(path).ok()?;
+    let inner = path.strip_prefix(std::path::absolute(dir).ok()?).ok()?;
+    inner.iter().all(|name| name != "..").then(|| inner.to_owned())
+}
+
 /// Reads the entire content of a small file.
 pub fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
     read_all(&*disk.open(path, OpenMode::Read)?)

@@ -474,6 +474,31 @@ async fn export_and_restore_leave_a_directory_that_another_process_is_writing() 
     stdout_of(KELSON, &export);
 }
 
+#[tokio::test]
+async fn restore_and_export_handle_any_spelling_of_a_wal_directory() {
+    let scratch = Scratch::new();
+    let member = Member::temporary(KELSON, "m").started().await;
+    let script = r#"
+        "$0" snapshot save s.db --endpoints $1
+        echo bad > bad.db; mkdir -p volume/wal
+        for wal in ./d/wal "$PWD/d/disk/wal" d/../volume/wal; do
+            if "$0" snapshot restore bad.db --data-dir d/ --wal-dir "$wal"; then exit 1; fi
+            test ! -e d; test -d volume/wal
+        done
+        "$0" export etcd-data-dir s.db --data-dir e --wal-dir e/x/y/z/wal
+        # An interrupted restore, whose WAL volume is missing or shares its directory with a file.
+        mkdir -p f/member/state; touch f/restoring f/member/restoring; ln -s missing/wal link
+        if "$0" restore --from volume --data-dir f --wal-dir link; then exit 1; fi
+        test -e f/member/restoring
+        mkdir -p f/disk/wal; touch f/disk/notes
+        if "$0" restore --from volume --data-dir f --wal-dir f/disk/wal; then exit 1; fi
+        test -e f/restoring"#;
+    let mut shell = Command::new("sh");
+    shell.args(["-exc", script, KELSON, &member.client_url]).current_dir(scratch.0.path());
+    let output = shell.output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
 #[test]
 fn failed_save_reports_cause_and_leaves_no_file() {
     let scratch = Scratch::new();
