@@ -28,6 +28,7 @@ import sys
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
+from itertools import groupby
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -135,9 +136,10 @@ def run(page: Path, programs: Path, has_etcd: bool) -> tuple[str, str] | None:
         report = [] if failed else [f"FAIL {name}: {why}"]
         for block, reason in failed:
             out = block["out"].read_text(errors="replace") if block["out"].exists() else ""
-            report.append(f"FAIL {name}: {reason}\n{indent(block['text'])}\n  printed\n{indent(out[-3000:])}")
-        for log in (scratch / "work").glob("*.log"):
-            report.append(f"  {log.name} ends with\n{indent(log.read_text(errors='replace')[-3000:])}")
+            report.append(f"FAIL {name}: {reason}\n{indent(block['text'])}\n  printed\n{indent(tail(out))}")
+        # Oldest first, because a member that has exited is the likeliest cause.
+        for log in sorted((scratch / "work").glob("*.log"), key=lambda log: log.stat().st_mtime):
+            report.append(f"  {log.name} ends with\n{indent(tail(log.read_text(errors='replace')))}")
         return "failed", "\n".join(report)
 
 
@@ -147,6 +149,11 @@ def namespace_error() -> str | None:
         return "unshare is not installed"
     probe = subprocess.run([*UNSHARE, "bash", "-c", LOOPBACK_UP], capture_output=True, text=True, check=False)
     return f"exit status {probe.returncode}: {probe.stderr.strip()}" if probe.returncode else None
+
+
+def tail(text: str) -> str:
+    """Returns the end of `text` without repeated lines, which a retry loop prints by the hundred."""
+    return "\n".join(line for line, _ in groupby(text.splitlines()))[-3000:]
 
 
 def indent(text: str) -> str:

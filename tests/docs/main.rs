@@ -141,6 +141,21 @@ fn help(args: &[String]) -> Result<String, String> {
     }
 }
 
+/// Linux gives the ports from 32768 to outgoing connections, and a member cannot listen on one that a
+/// connection is using or has just used.
+#[test]
+fn examples_avoid_ephemeral_ports() {
+    let mut findings = Vec::new();
+    for page in pages() {
+        for block in page.blocks().iter().filter(|block| block.language() == "sh") {
+            let ports = ["127.0.0.1:", "localhost:"].into_iter().flat_map(|host| block.text.split(host).skip(1));
+            let ports = ports.filter_map(|rest| rest.split(|c: char| !c.is_ascii_digit()).next()?.parse::<u16>().ok());
+            findings.extend(ports.filter(|port| *port >= 32768).map(|port| format!("{}: {port}", name(&page.path))));
+        }
+    }
+    expect_none(findings);
+}
+
 #[test]
 fn example_commands_and_flags_exist() {
     let mut commands = BTreeMap::new();
