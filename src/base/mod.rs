@@ -18,5 +18,6 @@ pub mod printable;
 mod read_queue;
 pub mod rounds;
 pub mod shell;
+pub mod small_file;
 pub mod task;
 pub mod tunable;

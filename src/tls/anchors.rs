@@ -9,6 +9,7 @@ use super::key_file::no_certificate;
 use super::pem::{self, CERTIFICATE};
 use super::x509::Certificate;
 use crate::base::os;
+use crate::base::small_file;
 
 /// The CA bundles of Linux distributions, in Go's order. `SSL_CERT_FILE` replaces them.
 const SYSTEM_FILES: [&str; 6] = [
@@ -100,7 +101,7 @@ fn read_files(bundle: Option<OsString>, directories: Option<OsString>) -> DerSet
     }
     let mut distinct = BTreeSet::new();
     for path in paths {
-        match fs::read(&path).map(|file| pem::blocks(&file).into_iter()) {
+        match small_file::read(&path).map(|file| pem::blocks(&file).into_iter()) {
             Ok(blocks) => distinct.extend(blocks.filter(|block| block.label == CERTIFICATE).map(|block| block.der)),
             Err(error) => warn(&path, error),
         }

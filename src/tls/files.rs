@@ -21,6 +21,7 @@ use super::expiry::Expiry;
 use super::x509::Certificate;
 use super::{Error, anchors, key_file};
 use crate::base::blocking::Pool;
+use crate::base::small_file;
 use crate::config::TlsConfig;
 use crate::config::tls::Side;
 
@@ -97,7 +98,7 @@ impl TlsFile {
     }
 
     fn read(&self) -> Result<Vec<u8>, Error> {
-        std::fs::read(&self.path).map_err(|source| Error::Read {
+        small_file::read(&self.path).map_err(|source| Error::Read {
             flag: self.flag.clone(),
             path: self.path.clone(),
             source,

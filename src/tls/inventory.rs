@@ -3,9 +3,9 @@
 //! The system's CAs are left out, because the distribution renews them. An unreadable file adds
 //! nothing: the code that needs it reports the error.
 
+use std::env;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{env, fs};
 
 use parking_lot::Mutex;
 
@@ -13,6 +13,7 @@ use super::expiry::Expiry;
 use super::files::expiries;
 use super::{Transports, anchors, pem};
 use crate::base::blocking;
+use crate::base::small_file;
 use crate::config::Config;
 use crate::config::tls::{BucketTrust, Side};
 
@@ -88,7 +89,7 @@ fn backup_cas(config: &Config) -> Vec<Expiry> {
 }
 
 fn read(files: &[(String, PathBuf)]) -> Vec<Expiry> {
-    files.iter().filter_map(|(source, path)| Some(parse(source, &fs::read(path).ok()?))).flatten().collect()
+    files.iter().filter_map(|(source, path)| Some(parse(source, &small_file::read(path).ok()?))).flatten().collect()
 }
 
 fn parse(source: &str, file: &[u8]) -> Vec<Expiry> {

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use super::anchors;
 use super::x509::Certificate;
+use crate::base::small_file;
 use crate::config::tls::TlsConfig;
 
 /// Returns true if the peer ports require a name, or their CAs are provably unrelated to those of
@@ -23,7 +24,7 @@ pub fn peer_trust_excludes_clients(peer: &TlsConfig, client: &TlsConfig) -> bool
 }
 
 fn read(path: &Path) -> Result<Vec<Certificate>, String> {
-    let parsed = std::fs::read(path).map_err(|error| error.to_string()).and_then(|file| anchors::parse(path, &file));
+    let parsed = small_file::read(path).map_err(|error| error.to_string()).and_then(|file| anchors::parse(path, &file));
     parsed.map_err(|error| format!("{}: {error}", path.display()))
 }
 

@@ -25,6 +25,7 @@ use super::listing::ListingFilter;
 use super::redirect::{Redirects, Signer};
 use super::stall;
 use crate::base::os;
+use crate::base::small_file;
 use crate::config::tls::BucketTrust;
 
 /// Covers the TCP and TLS handshakes.
@@ -124,7 +125,7 @@ fn roots(env: &Environment, trust: &BucketTrust) -> Result<RootCertStore, String
         }
     };
     if let Some(path) = env.get(ca_variable) {
-        let pem = std::fs::read(path).map_err(|error| format!("{ca_variable}: cannot read {path}: {error}"))?;
+        let pem = small_file::read(path).map_err(|error| format!("{ca_variable}: cannot read {path}: {error}"))?;
         add(&format!("{ca_variable}: {path}"), crate::config::text::decode_lines(&pem).as_bytes())?;
     }
     if let Some(pem) = env.get(proxy_variable) {

@@ -10,6 +10,8 @@ use std::{fs, io};
 
 use parking_lot::Mutex;
 
+use crate::base::small_file;
+
 struct Pipe {
     path: PathBuf,
     /// `None` until the keys are first needed, because reading blocks until the writer finishes.
@@ -28,10 +30,10 @@ pub fn cache_if_pipe(path: &Path) {
 
 /// Returns the content of a key file.
 pub(super) fn read(path: &Path) -> io::Result<Vec<u8>> {
-    let Some(pipe) = PIPE.get().filter(|pipe| pipe.path == path) else { return fs::read(path) };
+    let Some(pipe) = PIPE.get().filter(|pipe| pipe.path == path) else { return small_file::read(path) };
     let mut content = pipe.content.lock();
     match &*content {
         Some(bytes) => Ok(bytes.clone()),
-        None => Ok(content.insert(fs::read(path)?).clone()),
+        None => Ok(content.insert(small_file::read(path)?).clone()),
     }
 }

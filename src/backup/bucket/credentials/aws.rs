@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use super::Source::{self, Supported, Unsupported};
 use super::{Environment, Identity, check_header_values, check_urls, select};
+use crate::base::small_file;
 
 const KEY_ID: &str = "AWS_ACCESS_KEY_ID";
 const SECRET: &str = "AWS_SECRET_ACCESS_KEY";
@@ -63,7 +64,7 @@ pub fn resolve(env: &mut Environment) -> Result<Identity, String> {
 fn reject_default_profile(env: &Environment, variable: &str, below_home: &str) -> Result<(), String> {
     let default = || env.get("HOME").map(|home| PathBuf::from(home).join(below_home));
     let Some(path) = env.get(variable).map(PathBuf::from).or_else(default) else { return Ok(()) };
-    let bytes = match std::fs::read(&path) {
+    let bytes = match small_file::read(&path) {
         Ok(bytes) => bytes,
         // A service often has no home directory, or no access to it.
         Err(_) if !env.has(variable) && !path.exists() => return Ok(()),

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use super::Source::{self, Supported, Unsupported};
 use super::{Environment, Identity, check_header_values, check_urls, select};
+use crate::base::small_file;
 
 const FILE: &str = "GOOGLE_APPLICATION_CREDENTIALS";
 const SERVICE_ACCOUNT: &str = "GOOGLE_SERVICE_ACCOUNT";
@@ -59,7 +60,7 @@ pub fn resolve(env: &mut Environment) -> Result<Identity, String> {
 
 fn check_file(path: &Path) -> Result<(), String> {
     let name = path.display();
-    let bytes = std::fs::read(path).map_err(|error| format!("cannot read {name}: {error}"))?;
+    let bytes = small_file::read(path).map_err(|error| format!("cannot read {name}: {error}"))?;
     if [&b"\xef\xbb\xbf"[..], b"\xff\xfe", b"\xfe\xff"].iter().any(|mark| bytes.starts_with(mark)) {
         return Err(format!("{name} starts with a byte order mark: save it as UTF-8 without one"));
     }

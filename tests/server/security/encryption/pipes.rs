@@ -65,3 +65,16 @@ async fn backup_save_keeps_a_file_that_appears_while_it_runs() {
         grep -x other s.db"#;
     sh(directory.path(), script, "");
 }
+
+#[tokio::test]
+async fn oversized_key_file_is_refused() {
+    let directory = tempfile::tempdir().unwrap();
+    let data = encrypted_member(directory.path()).await;
+    let script = r#"
+        head -c 70000000 /dev/zero > large
+        if "$0" verify "$1" --encryption-key-file large > error 2>&1; then exit 1; fi
+        grep 'larger than 64 MiB' error
+        if cat large | "$0" verify "$1" --encryption-key-file /dev/stdin > error 2>&1; then exit 1; fi
+        grep 'larger than 64 MiB' error"#;
+    sh(directory.path(), script, &data);
+}

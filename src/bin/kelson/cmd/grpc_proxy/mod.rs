@@ -22,6 +22,7 @@ use kelson::config::go_parse::parse_duration;
 use kelson::config::{Discovery, Log, LogLevel, Url};
 use kelson::internal::api::http::key_names;
 use kelson::internal::base::clock::Clock;
+use kelson::internal::base::small_file;
 use kelson::internal::base::task;
 use kelson::internal::maintenance::certificate_expiry::ExpiryMonitor;
 use kelson::internal::metrics::{Metrics, Prefixes};
@@ -205,7 +206,7 @@ fn build_config(matches: &Matches) -> Result<Config, String> {
 /// Rejects a certificate that has a common name, with etcd's error message. Members may treat the
 /// name as a user, which would give every client of the proxy that user's permissions.
 fn require_empty_common_name(cert: &str) -> Result<(), String> {
-    let pem = std::fs::read(cert).map_err(|error| format!("open {cert}: {error}"))?;
+    let pem = small_file::read(cert).map_err(|error| format!("open {cert}: {error}"))?;
     match leaf_common_name(&pem) {
         Ok(name) if name.is_empty() => Ok(()),
         Ok(name) => Err(format!("cert has non empty Common Name ({name}): {cert}")),
