@@ -21,7 +21,7 @@ use crate::persist::snapshot::StateView;
 use crate::persist::snapshot::bbolt::read_kelson_bucket;
 use crate::proto::etcdserverpb as pb;
 use crate::state::{Command, Store};
-use crate::storage::data_dir::{DataDir, ETCD_DB, ETCD_WAL};
+use crate::storage::data_dir::{self, DataDir, ETCD_DB, ETCD_WAL};
 use crate::storage::etcd_snapshot::Member;
 use crate::storage::etcd_wal::{self, ConfState, HardState, Snapshot};
 use crate::storage::fs::progress::{self, ProgressCallback};
@@ -87,10 +87,7 @@ pub fn export(
         users: store.auth().load().users().count(),
     };
     let members = initial_members(config)?;
-    // The claim of the data directory covers a WAL inside it.
-    let outer_wal_dir = config.wal_dir.as_deref().filter(|dir| fs::path_below(data_dir, dir).is_none());
-    let _wal_lock = outer_wal_dir.map(|dir| claim(&*disk, "--wal-dir", dir, dir)).transpose()?;
-    let _member_lock = claim(&*disk, "--data-dir", data_dir, fs::parent_of(&data_dir.join(ETCD_WAL)))?;
+    let _locks = claim(&*disk, data_dir, config.wal_dir.as_deref())?;
     let sizes = store.sizes();
     let disk = progress::wrap(disk, sizes.live_bytes + sizes.history_bytes, on_progress);
     write_data_dir(&disk, config, data_dir, &store, applied, &members).map_err(|reason| {
@@ -99,18 +96,29 @@ pub fn export(
     Ok(summary)
 }
 
-/// Locks `locked`, as a restore and a start do, and checks that no other process has filled `dir`,
-/// the value of `flag`, while the source was being loaded.
-fn claim(disk: &dyn Disk, flag: &'static str, dir: &Path, locked: &Path) -> Result<Option<Box<dyn Lock>>, String> {
-    disk.create_dir_all(locked).map_err(|error| format!("cannot create {}: {error}", locked.display()))?;
-    let lock = match disk.lock(locked) {
-        Ok(None) => return Err(format!("another process is writing to {}", dir.display())),
-        Ok(lock) => lock,
-        // Some network file systems cannot lock a directory. The check below then has to suffice.
-        Err(_) => None,
-    };
-    restore::ensure_vacant(disk, flag, dir).map_err(|error| error.to_string())?;
-    Ok(lock)
+/// Locks `member/` and the WAL directory, as a restore and a start do, and checks that no other process
+/// has filled them while the source was being loaded.
+fn claim(disk: &dyn Disk, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Vec<Box<dyn Lock>>, String> {
+    let member = fs::parent_of(&data_dir.join(ETCD_WAL)).to_owned();
+    let mut locks = Vec::from_iter(create_and_lock(disk, &member)?);
+    restore::ensure_vacant(disk, "--data-dir", data_dir).map_err(|error| error.to_string())?;
+    let Some(wal_dir) = wal_dir else { return Ok(locks) };
+    if !data_dir::is_same_dir(wal_dir, &member) {
+        locks.extend(create_and_lock(disk, wal_dir)?);
+    }
+    if !data_dir::is_wal_dir_unused(disk, data_dir, wal_dir).map_err(|error| error.to_string())? {
+        return Err(restore::Error::NotEmpty { flag: "--wal-dir", dir: wal_dir.to_owned() }.to_string());
+    }
+    Ok(locks)
+}
+
+/// Returns `None` if `dir` cannot be locked at all, as on some network file systems.
+fn create_and_lock(disk: &dyn Disk, dir: &Path) -> Result<Option<Box<dyn Lock>>, String> {
+    disk.create_dir_all(dir).map_err(|error| format!("cannot create {}: {error}", dir.display()))?;
+    match disk.lock(dir) {
+        Ok(None) => Err(format!("another process is writing to {}", dir.display())),
+        lock => Ok(lock.ok().flatten()),
+    }
 }
 
 /// Loads a snapshot file. Unlike a restore, it keeps a downgrade, which selects the format for etcd.

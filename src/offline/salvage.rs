@@ -60,7 +60,7 @@ pub fn recover(config: &Config, source_dir: &Path, source_wal_dir: Option<&Path>
         return Err(format!("{} is not a kelson data directory", source_dir.display()));
     }
     let dir = DataDir::open_for_salvage(read_only_disk(), source_dir, source_wal_dir);
-    let dir = dir.and_then(|dir| dir.unlock_read_only(&config.encryption)).map_err(to_message)?;
+    let mut dir = dir.and_then(|dir| dir.unlock_read_only(&config.encryption)).map_err(to_message)?;
 
     etcd_lineage::check(&dir).map_err(to_message)?;
     // A forgotten flag or an unmounted volume must not pass for a lost WAL.
@@ -72,6 +72,7 @@ pub fn recover(config: &Config, source_dir: &Path, source_wal_dir: Option<&Path>
         ));
     }
     let data_dir = config.data_dir.clone().unwrap_or_default();
+    dir.release_wal_dir_for(&data_dir);
     // `--wal-dir` is claimed after the read, because it may be the empty `--from-wal-dir`.
     let claim = RestoreClaim::begin(disk, &data_dir).map_err(to_message)?;
     let (state, report) = match read_intact(config, dir, &data_dir) {

@@ -27,7 +27,8 @@ pub enum Error {
     },
     /// Another process holds the lock.
     #[error(
-        "{} is in use by another process{}: stop that process, or choose another directory",
+        "{} is in use by another process{}: stop that process if it is still running, or choose another \
+         directory",
         .dir.display(), .pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default()
     )]
     InUse {

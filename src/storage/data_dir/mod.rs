@@ -76,6 +76,7 @@ pub use self::keys::check_keys;
 pub use self::leftovers::list_leftovers;
 pub use self::lifecycle::{Lifecycle, Stage};
 pub use self::misplaced::{find_member_nearby, find_misplaced_member};
+pub(crate) use self::restore_claim::is_wal_dir_unused;
 pub use self::restore_claim::{RestoreClaim, discard_interrupted_replay};
 pub use self::survey::{Contents, check_wal_writable, classify, is_restoring};
 pub use self::takeover::Takeover;
@@ -205,6 +206,16 @@ impl DataDir {
     /// corrupt. A mix of two members' files is still rejected.
     pub fn open_for_salvage(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
         Self::open_for(Purpose::Salvage, disk, data_dir, wal_dir)
+    }
+
+    /// Releases the locks of the WAL directory if it is the vacant `target` of a recovery, or its
+    /// `member/`. An empty directory stands for a lost WAL, and the recovery must lock it for writing.
+    pub(crate) fn release_wal_dir_for(&mut self, target: &Path) {
+        let wal = &self.paths.wal;
+        if is_same_dir(wal, target) || is_same_dir(wal, &target.join(MEMBER)) {
+            self.locks.release(wal);
+            self.locks.release(&wal.join(LOCK));
+        }
     }
 
     /// Opens the directory of an etcd member for import, and deletes the output of any interrupted
@@ -516,7 +527,7 @@ pub fn check_paths(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), Error>
 
 /// Returns true if both paths refer to the same directory. Symbolic links are resolved if the paths
 /// exist.
-fn is_same_dir(one: &Path, other: &Path) -> bool {
+pub(crate) fn is_same_dir(one: &Path, other: &Path) -> bool {
     let resolve = |path: &Path| path.canonicalize().or_else(|_| std::path::absolute(path)).ok();
     one == other || resolve(one).is_some_and(|one| Some(one) == resolve(other))
 }

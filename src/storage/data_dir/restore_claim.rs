@@ -26,6 +26,8 @@ pub struct RestoreClaim {
     /// The `--wal-dir`, once it has been found vacant under its lock.
     wal_dir: Option<PathBuf>,
     is_created: bool,
+    /// True if an earlier restore was interrupted here.
+    is_retry: bool,
     locks: Locks,
 }
 
@@ -47,9 +49,16 @@ impl RestoreClaim {
         if !is_vacant(&*disk, data_dir)? {
             return Err(in_use(data_dir));
         }
+        let is_retry = !is_created && kind(&*disk, &data_dir.join(RESTORING))?.is_some();
         ignore_not_writable(set_marker(&*disk, &data_dir.join(RESTORING), true))?;
         set_marker(&*disk, &member.join(RESTORING), true)?;
-        Ok(Self { disk, data_dir: data_dir.to_owned(), wal_dir: None, is_created, locks })
+        Ok(Self { disk, data_dir: data_dir.to_owned(), wal_dir: None, is_created, is_retry, locks })
+    }
+
+    /// Records that [`discard_interrupted_replay`] has emptied the directory. If only `member/` is
+    /// writable, that leaves no marker for [`RestoreClaim::begin`] to find.
+    pub fn set_retry(&mut self) {
+        self.is_retry = true;
     }
 
     /// Claims `wal_dir` too, and opens the directory. The result shares the locks of this claim.
@@ -58,10 +67,7 @@ impl RestoreClaim {
         if let Some(wal_dir) = wal_dir {
             ensure_dir(&*self.disk, wal_dir)?;
             self.locks.acquire_existing(&*self.disk, &Paths::new(&self.data_dir, Some(wal_dir)))?;
-            // The data directory may have been created inside the WAL directory.
-            let marker = self.data_dir.join(MEMBER).join(RESTORING);
-            let is_harmless = |name: &String| is_wal_leftover(name) || is_within(&marker, &wal_dir.join(name));
-            if !list(&*self.disk, wal_dir)?.iter().all(is_harmless) {
+            if !is_wal_dir_unused(&*self.disk, &self.data_dir, wal_dir)? {
                 return Err(in_use(wal_dir));
             }
             self.wal_dir = Some(wal_dir.to_owned());
@@ -69,11 +75,19 @@ impl RestoreClaim {
         DataDir::open_with_locks(Purpose::Restore, self.disk.clone(), &self.data_dir, wal_dir, self.locks.clone())
     }
 
-    /// Removes the marker and everything that the restore has written. Its files must be closed.
+    /// Removes everything that the restore has written. Its files must be closed. The directory of
+    /// an interrupted restore stays marked, so that no member starts empty in it.
     pub fn abort(self) -> Result<(), Error> {
         let disk = &*self.disk;
-        remove_restore(disk, &Paths::new(&self.data_dir, self.wal_dir.as_deref()))?;
-        ignore_not_writable(set_marker(disk, &self.data_dir.join(RESTORING), false))?;
+        let paths = Paths::new(&self.data_dir, self.wal_dir.as_deref());
+        let outer_marker = self.data_dir.join(RESTORING);
+        remove_data(disk, &paths)?;
+        if self.is_retry {
+            // The outer marker is enough, and leaves the directory vacant for every kind of restore.
+            return if kind(disk, &outer_marker)?.is_some() { remove_member_dir(disk, &paths) } else { Ok(()) };
+        }
+        remove_member_dir(disk, &paths)?;
+        ignore_not_writable(set_marker(disk, &outer_marker, false))?;
         if !self.is_created {
             return Ok(());
         }
@@ -88,6 +102,13 @@ impl RestoreClaim {
         }
         Ok(())
     }
+}
+
+/// Returns true if `wal_dir` is vacant, apart from the path to the `member/` of `data_dir`, which the
+/// caller may have created inside it.
+pub(crate) fn is_wal_dir_unused(disk: &dyn Disk, data_dir: &Path, wal_dir: &Path) -> Result<bool, Error> {
+    let marker = data_dir.join(MEMBER).join(RESTORING);
+    Ok(list(disk, wal_dir)?.iter().all(|name| is_wal_leftover(name) || is_within(&marker, &wal_dir.join(name))))
 }
 
 /// Returns true if `path` is `dir` or lies below it.
@@ -127,12 +148,19 @@ fn create_marked(disk: &dyn Disk, data_dir: &Path) -> Result<(), Error> {
 }
 
 /// Removes what a restore from backups has left if it was interrupted before it gave the directory an
-/// identity and a WAL. Leaves every other directory as it is. Fails if that restore still runs.
-pub fn discard_interrupted_replay(disk: &Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), Error> {
+/// identity and a WAL, and returns true. Leaves every other directory as it is. Fails if that restore
+/// still runs.
+///
+/// The marker beside `member/` stays, so that no member starts empty if the next restore is refused.
+pub fn discard_interrupted_replay(
+    disk: &Arc<dyn Disk>,
+    data_dir: &Path,
+    wal_dir: Option<&Path>,
+) -> Result<bool, Error> {
     check_paths(data_dir, wal_dir)?;
     let paths = Paths::new(data_dir, wal_dir);
     if !is_unfinished_replay(&**disk, &paths)? {
-        return Ok(());
+        return Ok(false);
     }
     if let Some(wal_dir) = wal_dir {
         // Fails while the WAL's volume is missing, because its files would stay behind.
@@ -141,7 +169,12 @@ pub fn discard_interrupted_replay(disk: &Arc<dyn Disk>, data_dir: &Path, wal_dir
     let mut locks = Locks::new(false);
     locks.acquire_existing(&**disk, &paths)?;
     // The restore may have finished while this one waited for its locks.
-    if is_unfinished_replay(&**disk, &paths)? { remove_restore(&**disk, &paths) } else { Ok(()) }
+    if !is_unfinished_replay(&**disk, &paths)? {
+        return Ok(false);
+    }
+    remove_data(&**disk, &paths)?;
+    remove_member_dir(&**disk, &paths)?;
+    Ok(true)
 }
 
 fn is_unfinished_replay(disk: &dyn Disk, paths: &Paths) -> Result<bool, Error> {
@@ -166,16 +199,20 @@ fn is_unfinished_replay(disk: &dyn Disk, paths: &Paths) -> Result<bool, Error> {
     Ok(list(disk, &paths.wal)?.iter().all(|name| is_bookkeeping(name)))
 }
 
-/// Removes the files of an unfinished restore. The marker beside `member/` stays, so that no member
-/// starts empty if the next restore is refused. The caller holds the locks.
-fn remove_restore(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
+/// Removes the files of an unfinished restore, except its markers. The caller holds the locks.
+fn remove_data(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
     let is_wal = |name: &str| name == LOCK || pairing::is_label(name) || parse_wal_file_name(name).is_some();
     remove_where(disk, &paths.wal, is_wal)?;
     empty_dir(disk, &paths.member).map_err(io_error("empty", &paths.member))?;
     for name in [LOCK, VERSION] {
         ignore_not_writable(set_marker(disk, &paths.root.join(name), false))?;
     }
-    // Remove the marker last, so that partial data is never mistaken for a member.
+    Ok(())
+}
+
+/// Removes `member/` and its marker. Follows [`remove_data`], so that partial data is never mistaken
+/// for a member.
+fn remove_member_dir(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
     set_marker(disk, &paths.member.join(RESTORING), false)?;
     remove_dir_unless_mounted(disk, &paths.member).map_err(io_error("remove", &paths.member))
 }

@@ -220,7 +220,7 @@ fn overlapping_commands_leave_a_claimed_or_restored_directory_unchanged() {
         let before = files(&disk);
         assert!(matches!(claim(&disk, "/data"), Err(Error::InUse { .. })));
         assert!(matches!(DataDir::open_for_restore(shared.clone(), data, None), Err(Error::InUse { .. })));
-        assert!(matches!(discard_interrupted_replay(&shared, data, None), Ok(()) | Err(Error::InUse { .. })));
+        assert!(matches!(discard_interrupted_replay(&shared, data, None), Ok(false) | Err(Error::InUse { .. })));
         assert_eq!(files(&disk), before);
     };
     let mut first = claim(&disk, "/data").unwrap();
@@ -273,6 +273,18 @@ fn marker_of_a_killed_recovery_is_not_discarded() {
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
     discard_interrupted_replay(&shared, Path::new("/data"), None).unwrap();
     assert!(is_restoring(&disk, Path::new("/data")).unwrap());
+}
+
+#[test]
+fn failed_retry_keeps_the_only_marker() {
+    let disk = SimDisk::new();
+    let mut retry = claim(&disk, "/data").unwrap();
+    retry.set_retry();
+    // The outer marker is missing if only `member/` is writable.
+    disk.remove(Path::new("/data/restoring")).unwrap();
+    drop(retry.open(None).unwrap());
+    retry.abort().unwrap();
+    assert_eq!(disk.read_dir(Path::new("/data/member")).unwrap(), ["restoring"]);
 }
 
 /// Returns every path on the disk, with the checksum of each file.

@@ -470,8 +470,29 @@ async fn export_and_restore_leave_a_directory_that_another_process_is_writing() 
     assert!(stderr_of_failure(&restore).contains("in use by another process"));
     let same_wal_dir = ["export", "etcd-data-dir", &file, "--data-dir", &scratch.path("b"), "--wal-dir", &member_dir];
     assert!(stderr_of_failure(&same_wal_dir).contains("another process is writing"));
+    let (data_dir, link) = (scratch.path("c"), scratch.path("c/wal"));
+    fs::create_dir(&data_dir).unwrap();
+    std::os::unix::fs::symlink(&member_dir, &link).unwrap();
+    let linked_wal_dir = ["export", "etcd-data-dir", &file, "--data-dir", &data_dir, "--wal-dir", &link];
+    assert!(stderr_of_failure(&linked_wal_dir).contains("another process is writing"));
     other.unlock().unwrap();
     stdout_of(KELSON, &export);
+}
+
+#[tokio::test]
+async fn failed_retry_of_an_interrupted_restore_lets_no_member_start_empty() {
+    let scratch = Scratch::new();
+    let member = Member::temporary(KELSON, "m").started().await;
+    let (good, bad, data_dir) = (scratch.path("s.db"), scratch.path("bad.db"), scratch.path("d"));
+    stdout_of(KELSON, &["snapshot", "save", &good, "--endpoints", &member.client_url]);
+    fs::write(&bad, "not a snapshot").unwrap();
+    fs::create_dir(&data_dir).unwrap();
+    fs::write(scratch.path("d/restoring"), "").unwrap();
+
+    stderr_of_failure(&["snapshot", "restore", &bad, "--data-dir", &data_dir]);
+    assert!(fs::exists(scratch.path("d/restoring")).unwrap());
+    stdout_of(KELSON, &["snapshot", "restore", &good, "--data-dir", &data_dir]);
+    stdout_of(KELSON, &["verify", &data_dir]);
 }
 
 #[tokio::test]
@@ -486,6 +507,11 @@ async fn restore_and_export_handle_any_spelling_of_a_wal_directory() {
             test ! -e d; test -d volume/wal
         done
         "$0" export etcd-data-dir s.db --data-dir e --wal-dir e/x/y/z/wal
+        "$0" export etcd-data-dir s.db --data-dir outer/e --wal-dir outer
+        mkdir linked target; ln -s ../target linked/member
+        "$0" export etcd-data-dir s.db --data-dir linked --wal-dir target
+        ln -s not-yet dangling
+        "$0" export etcd-data-dir s.db --data-dir not-yet --wal-dir dangling
         # An interrupted restore, whose WAL volume is missing or shares its directory with a file.
         mkdir -p f/member/state; touch f/restoring f/member/restoring; ln -s missing/wal link
         if "$0" restore --from volume --data-dir f --wal-dir link; then exit 1; fi

@@ -156,6 +156,15 @@ async fn recover_without_a_wal_needs_an_empty_directory_and_never_rules_out_a_lo
     fs::create_dir(&empty).unwrap();
     let (is_done, report) = recover("without-wal", &empty);
     assert!(is_done && report.contains("UNKNOWN: any writes after") && !report.contains("No data loss"), "{report}");
+
+    // The empty directory may be the new volume itself.
+    for (target, empty) in [("volume", "volume"), ("mounted", "mounted/member")] {
+        let empty = root.path().join(empty);
+        fs::create_dir_all(&empty).unwrap();
+        fs::write(root.path().join(target).join("lock"), "").unwrap();
+        let (is_done, report) = recover(target, &empty);
+        assert!(is_done && report.contains("UNKNOWN: any writes after"), "{report}");
+    }
 }
 
 #[tokio::test]
