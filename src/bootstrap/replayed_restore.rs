@@ -38,12 +38,11 @@ pub fn restore(
     // A mistake in the flags must not cost a whole replay.
     super::restore::membership(config, log_id(1, 1))?;
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-    let is_retry = match &config.data_dir {
-        Some(data_dir) => data_dir::discard_interrupted_replay(&disk, data_dir, config.wal_dir.as_deref())?,
-        None => false,
-    };
+    if let Some(data_dir) = &config.data_dir {
+        data_dir::discard_interrupted_replay(&disk, data_dir, config.wal_dir.as_deref())?;
+    }
     let source = Source { bump_revision, ..Source::default() };
-    fill_directory(disk, config, is_retry, |dir| {
+    fill_directory(disk, config, |dir| {
         let root = dir.root().to_owned();
         let cannot_write = |error: io::Error| Error::Config(format!("cannot write in {}: {error}", root.display()));
         let dir = dir.unlock(&config.encryption)?;

@@ -27,6 +27,7 @@ use super::files::{self, KeyPairSource, TlsFile};
 use super::provider::provider;
 use super::x509::Certificate;
 use crate::base::clock::Clock;
+use crate::base::small_file;
 use crate::config::tls::Side;
 use crate::config::{Config, Url};
 
@@ -80,7 +81,7 @@ pub fn load_or_generate(side: Side, config: &Config, clock: &Clock) -> Result<Op
 /// Returns true if the files hold a matching, unexpired pair. Anything else is safe to replace,
 /// because only this member depends on it.
 fn is_usable(cert: &TlsFile, key: &TlsFile, provider: &Arc<CryptoProvider>, now: OffsetDateTime) -> bool {
-    let (Ok(chain), Ok(key_pem)) = (fs::read(&cert.path), fs::read(&key.path)) else { return false };
+    let (Ok(chain), Ok(key_pem)) = (small_file::read(&cert.path), small_file::read(&key.path)) else { return false };
     match files::parse_pair(cert, &chain, key, &key_pem, provider) {
         Ok(pair) => pair.cert.first().is_some_and(|certificate| {
             Certificate::parse(certificate).is_ok_and(|certificate| certificate.not_after > now.unix_timestamp())

@@ -5,7 +5,7 @@
 
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::{Once, OnceLock};
 use std::{fs, io};
 
 use parking_lot::Mutex;
@@ -23,17 +23,39 @@ static PIPE: OnceLock<Pipe> = OnceLock::new();
 /// Makes this process read the key file at `path` only once, if it is a pipe. A process has one key
 /// file, so later calls have no effect.
 pub fn cache_if_pipe(path: &Path) {
-    if fs::metadata(path).is_ok_and(|file| file.file_type().is_fifo()) {
+    if is_pipe(path) {
         PIPE.get_or_init(|| Pipe { path: path.to_owned(), content: Mutex::new(None) });
     }
 }
 
 /// Returns the content of a key file.
 pub(super) fn read(path: &Path) -> io::Result<Vec<u8>> {
-    let Some(pipe) = PIPE.get().filter(|pipe| pipe.path == path) else { return small_file::read(path) };
+    let Some(pipe) = PIPE.get().filter(|pipe| pipe.path == path) else {
+        warn_if_pipe(path);
+        return small_file::read(path);
+    };
     let mut content = pipe.content.lock();
     match &*content {
         Some(bytes) => Ok(bytes.clone()),
         None => Ok(content.insert(small_file::read(path)?).clone()),
     }
+}
+
+/// Explains why the next read may block or find no key. A pipe is not refused, because some secret
+/// managers serve one to every reader.
+fn warn_if_pipe(path: &Path) {
+    static WARNED: Once = Once::new();
+    if is_pipe(path) {
+        WARNED.call_once(|| {
+            tracing::warn!(
+                path = %path.display(),
+                "the key file is a pipe, but a member reads it repeatedly; unless its writer serves every read, use a \
+                 regular file"
+            );
+        });
+    }
+}
+
+fn is_pipe(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|file| file.file_type().is_fifo())
 }

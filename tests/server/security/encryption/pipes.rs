@@ -78,3 +78,13 @@ async fn oversized_key_file_is_refused() {
         grep 'larger than 64 MiB' error"#;
     sh(directory.path(), script, &data);
 }
+
+#[test]
+fn member_explains_that_it_reads_a_pipe_repeatedly() {
+    let directory = tempfile::tempdir().unwrap();
+    let script = r#"
+        urls="--listen-client-urls http://127.0.0.1:0 --advertise-client-urls http://127.0.0.1:0"
+        if echo "$1" | "$0" $urls --listen-peer-urls http://127.0.0.1:0 --encryption-key-file /dev/stdin 2> log; then exit 1; fi
+        grep 'the key file is a pipe' log"#;
+    sh(directory.path(), script, KEYS[0]);
+}
