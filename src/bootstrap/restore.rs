@@ -193,25 +193,20 @@ fn restore_on(
     is_replica: bool,
     on_progress: &dyn Fn(u64, u64),
 ) -> Result<Restored, Error> {
-    fill_directory(disk, config, false, |dir| {
+    fill_directory(disk, config, |dir| {
         with_verified_file(config, source, |file| restore_into(config, dir, file, source, is_replica, on_progress))
     })
 }
 
 /// Claims the directories, calls `fill`, and marks the restore as complete or removes its files.
-/// `is_retry` is true if the caller has discarded an interrupted restore.
 pub(super) fn fill_directory(
     disk: Arc<dyn Disk>,
     config: &Config,
-    is_retry: bool,
     fill: impl FnOnce(DataDir) -> Result<(DataDir, Restored), Error>,
 ) -> Result<Restored, Error> {
     let data_dir = check_target_on(&*disk, config)?;
     // Claim the directories first, so that no other process fills them during a slow read.
     let mut claim = RestoreClaim::begin(disk, data_dir)?;
-    if is_retry {
-        claim.set_retry();
-    }
     match claim.open(config.wal_dir.as_deref()).map_err(Error::from).and_then(fill) {
         Ok((mut dir, summary)) => {
             dir.finish_restore().map_err(|error| incomplete(data_dir, error.to_string()))?;

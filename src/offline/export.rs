@@ -93,6 +93,8 @@ pub fn export(
     write_data_dir(&disk, config, data_dir, &store, applied, &members).map_err(|reason| {
         format!("cannot finish writing {} ({reason}): remove it before you try again", data_dir.display())
     })?;
+    // An interrupted restore, or one that has lost the lock to this export, leaves its markers.
+    data_dir::remove_markers(&*disk, data_dir).map_err(|error| error.to_string())?;
     Ok(summary)
 }
 

@@ -61,7 +61,9 @@ impl MemberFlags {
 
     pub fn save(&self, dir: &DataDir) -> Result<(), Error> {
         let json = serde_json::to_vec(self).map_err(recovery_error)?;
-        Ok(fs::replace(&**dir.disk(), &dir.root().join(FILE), &json)?)
+        let path = dir.root().join(FILE);
+        fs::replace(&**dir.disk(), &path, &json)
+            .map_err(|error| recovery_error(format!("cannot write {}: {error}", path.display())))
     }
 
     /// Returns `config` with the recorded value of each flag that is not `given`.

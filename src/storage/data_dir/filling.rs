@@ -6,8 +6,8 @@ use std::path::Path;
 
 use super::error::io_error;
 use super::{
-    DataDir, Error, IMPORTING, LOCK, LOST_AND_FOUND, Paths, RESTORING, UNSTARTED, VERSION, WAL_OF_IMPORT, etcd_files,
-    ignore_not_writable, kind, list, locks, pairing, parse_wal_file_name, remove_all, set_marker,
+    DataDir, Error, IMPORTING, LOCK, LOST_AND_FOUND, MEMBER, Paths, RESTORING, UNSTARTED, VERSION, WAL_OF_IMPORT,
+    etcd_files, ignore_not_writable, kind, list, locks, pairing, parse_wal_file_name, remove_all, set_marker,
 };
 use crate::storage::fs::{Disk, Kind};
 
@@ -35,7 +35,7 @@ const REPLACED_BY_IMPORT: [&str; 12] = [
 const VACANT_DEPTH_MAX: u32 = 3;
 
 /// Returns true if `data_dir` may be populated: it is missing, is a fresh file system, or holds
-/// only leftovers from a removed or emptied `member/`.
+/// only leftovers from a removed or emptied `member/` and the markers of a restore.
 pub fn is_vacant(disk: &dyn Disk, data_dir: &Path) -> Result<bool, Error> {
     for name in list(disk, data_dir)? {
         if !is_leftover(disk, data_dir, &name)? {
@@ -61,13 +61,15 @@ pub(super) fn is_wal_leftover(name: &str) -> bool {
     name == LOST_AND_FOUND || name == LOCK
 }
 
-/// Returns true if `path` is a directory that contains only directories.
+/// Returns true if `path` is a directory that contains only directories. `member/` may also contain
+/// the marker of a restore.
 fn is_empty_tree(disk: &dyn Disk, path: &Path, depth: u32) -> Result<bool, Error> {
     if depth == 0 || kind(disk, path)? != Some(Kind::Dir) {
         return Ok(false);
     }
     for name in list(disk, path)?.iter().filter(|name| *name != LOST_AND_FOUND) {
-        if !is_empty_tree(disk, &path.join(name), depth - 1)? {
+        let is_marker = name == RESTORING && depth == VACANT_DEPTH_MAX && path.ends_with(MEMBER);
+        if !is_marker && !is_empty_tree(disk, &path.join(name), depth - 1)? {
             return Ok(false);
         }
     }

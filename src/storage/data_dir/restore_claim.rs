@@ -19,7 +19,7 @@ use super::{
 use crate::storage::fs::{self, Disk, Kind};
 
 /// A locked directory that is marked as the target of a restore. Dropping the claim leaves the
-/// marker, which only [`DataDir::finish_restore`] and [`RestoreClaim::abort`] remove.
+/// marker, which only a finished restore or export and [`RestoreClaim::abort`] remove.
 pub struct RestoreClaim {
     disk: Arc<dyn Disk>,
     data_dir: PathBuf,
@@ -49,16 +49,11 @@ impl RestoreClaim {
         if !is_vacant(&*disk, data_dir)? {
             return Err(in_use(data_dir));
         }
-        let is_retry = !is_created && kind(&*disk, &data_dir.join(RESTORING))?.is_some();
-        ignore_not_writable(set_marker(&*disk, &data_dir.join(RESTORING), true))?;
-        set_marker(&*disk, &member.join(RESTORING), true)?;
+        let (outer_marker, marker) = (data_dir.join(RESTORING), member.join(RESTORING));
+        let is_retry = !is_created && kind(&*disk, &outer_marker)?.or(kind(&*disk, &marker)?).is_some();
+        ignore_not_writable(set_marker(&*disk, &outer_marker, true))?;
+        set_marker(&*disk, &marker, true)?;
         Ok(Self { disk, data_dir: data_dir.to_owned(), wal_dir: None, is_created, is_retry, locks })
-    }
-
-    /// Records that [`discard_interrupted_replay`] has emptied the directory. If only `member/` is
-    /// writable, that leaves no marker for [`RestoreClaim::begin`] to find.
-    pub fn set_retry(&mut self) {
-        self.is_retry = true;
     }
 
     /// Claims `wal_dir` too, and opens the directory. The result shares the locks of this claim.
@@ -80,14 +75,13 @@ impl RestoreClaim {
     pub fn abort(self) -> Result<(), Error> {
         let disk = &*self.disk;
         let paths = Paths::new(&self.data_dir, self.wal_dir.as_deref());
-        let outer_marker = self.data_dir.join(RESTORING);
         remove_data(disk, &paths)?;
         if self.is_retry {
-            // The outer marker is enough, and leaves the directory vacant for every kind of restore.
-            return if kind(disk, &outer_marker)?.is_some() { remove_member_dir(disk, &paths) } else { Ok(()) };
+            return Ok(());
         }
-        remove_member_dir(disk, &paths)?;
-        ignore_not_writable(set_marker(disk, &outer_marker, false))?;
+        // Remove the markers last, so that partial data is never mistaken for a member.
+        remove_markers(disk, &self.data_dir)?;
+        remove_dir_unless_mounted(disk, &paths.member).map_err(io_error("remove", &paths.member))?;
         if !self.is_created {
             return Ok(());
         }
@@ -148,19 +142,14 @@ fn create_marked(disk: &dyn Disk, data_dir: &Path) -> Result<(), Error> {
 }
 
 /// Removes what a restore from backups has left if it was interrupted before it gave the directory an
-/// identity and a WAL, and returns true. Leaves every other directory as it is. Fails if that restore
-/// still runs.
+/// identity and a WAL. Leaves every other directory as it is. Fails if that restore still runs.
 ///
-/// The marker beside `member/` stays, so that no member starts empty if the next restore is refused.
-pub fn discard_interrupted_replay(
-    disk: &Arc<dyn Disk>,
-    data_dir: &Path,
-    wal_dir: Option<&Path>,
-) -> Result<bool, Error> {
+/// The markers stay, so that no member starts empty before the next restore has succeeded.
+pub fn discard_interrupted_replay(disk: &Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), Error> {
     check_paths(data_dir, wal_dir)?;
     let paths = Paths::new(data_dir, wal_dir);
     if !is_unfinished_replay(&**disk, &paths)? {
-        return Ok(false);
+        return Ok(());
     }
     if let Some(wal_dir) = wal_dir {
         // Fails while the WAL's volume is missing, because its files would stay behind.
@@ -169,12 +158,7 @@ pub fn discard_interrupted_replay(
     let mut locks = Locks::new(false);
     locks.acquire_existing(&**disk, &paths)?;
     // The restore may have finished while this one waited for its locks.
-    if !is_unfinished_replay(&**disk, &paths)? {
-        return Ok(false);
-    }
-    remove_data(&**disk, &paths)?;
-    remove_member_dir(&**disk, &paths)?;
-    Ok(true)
+    if is_unfinished_replay(&**disk, &paths)? { remove_data(&**disk, &paths) } else { Ok(()) }
 }
 
 fn is_unfinished_replay(disk: &dyn Disk, paths: &Paths) -> Result<bool, Error> {
@@ -188,8 +172,8 @@ fn is_unfinished_replay(disk: &dyn Disk, paths: &Paths) -> Result<bool, Error> {
     if !names.iter().any(|name| name == RESTORING) || !names.iter().all(is_from_replay) {
         return Ok(false);
     }
-    // With other files, such as those of a killed `kelson recover`, the next restore would be refused.
-    // The marker must then stay, or a member would start empty.
+    // With other files, such as those of a killed `kelson recover`, the next restore would be refused,
+    // so nothing is gained by removing data.
     for name in list(disk, &paths.root)? {
         let holds_wal = is_within(&paths.wal, &paths.root.join(&name));
         if name != MEMBER && !holds_wal && !is_leftover(disk, &paths.root, &name)? {
@@ -210,11 +194,10 @@ fn remove_data(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
     Ok(())
 }
 
-/// Removes `member/` and its marker. Follows [`remove_data`], so that partial data is never mistaken
-/// for a member.
-fn remove_member_dir(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
-    set_marker(disk, &paths.member.join(RESTORING), false)?;
-    remove_dir_unless_mounted(disk, &paths.member).map_err(io_error("remove", &paths.member))
+/// Removes the markers of an unfinished restore from `data_dir`. The caller holds the lock of `member/`.
+pub(crate) fn remove_markers(disk: &dyn Disk, data_dir: &Path) -> Result<(), Error> {
+    set_marker(disk, &data_dir.join(MEMBER).join(RESTORING), false)?;
+    ignore_not_writable(set_marker(disk, &data_dir.join(RESTORING), false))
 }
 
 /// Durably removes everything in `dir` except the marker and mount points.

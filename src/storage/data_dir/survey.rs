@@ -137,6 +137,10 @@ impl<'a> Survey<'a> {
         if !self.is_restoring()? {
             return Err(Error::InUse { dir: self.paths.root.clone(), pid: None });
         }
+        // etcd ignores the marker, so it may have started here after an interrupted restore.
+        if self.has_etcd_data() {
+            return Err(Error::Etcd(self.paths.root.clone()));
+        }
         let is_legacy = self.labels.incarnation().is_none() && self.has_state_dir;
         let is_populated = match self.has_wal() {
             true => self.has(VERSION) || is_legacy && self.has_outer_version,
@@ -240,8 +244,12 @@ impl<'a> Survey<'a> {
     /// Checks the restore markers. The marker next to `member/` is stale if another member has been
     /// moved in.
     fn is_restoring(&self) -> Result<bool, Error> {
-        let is_replaced = self.labels.incarnation().is_some() && self.has(VERSION) || !self.etcd.wals.is_empty();
+        let is_replaced = self.labels.incarnation().is_some() && self.has(VERSION) || self.has_etcd_data();
         Ok(self.has(RESTORING) || !is_replaced && kind(self.disk, &self.paths.root.join(RESTORING))?.is_some())
+    }
+
+    fn has_etcd_data(&self) -> bool {
+        self.etcd.has_database() || !self.etcd.wals.is_empty()
     }
 
     pub(super) fn has_unrecorded_etcd(&self) -> bool {

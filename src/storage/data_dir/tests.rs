@@ -220,7 +220,7 @@ fn overlapping_commands_leave_a_claimed_or_restored_directory_unchanged() {
         let before = files(&disk);
         assert!(matches!(claim(&disk, "/data"), Err(Error::InUse { .. })));
         assert!(matches!(DataDir::open_for_restore(shared.clone(), data, None), Err(Error::InUse { .. })));
-        assert!(matches!(discard_interrupted_replay(&shared, data, None), Ok(false) | Err(Error::InUse { .. })));
+        assert!(matches!(discard_interrupted_replay(&shared, data, None), Ok(()) | Err(Error::InUse { .. })));
         assert_eq!(files(&disk), before);
     };
     let mut first = claim(&disk, "/data").unwrap();
@@ -276,15 +276,31 @@ fn marker_of_a_killed_recovery_is_not_discarded() {
 }
 
 #[test]
-fn failed_retry_keeps_the_only_marker() {
+fn retry_never_removes_the_only_marker() {
     let disk = SimDisk::new();
+    let shared: Arc<dyn Disk> = Arc::new(disk.clone());
+    let assert_only_marked = || assert_eq!(disk.read_dir(Path::new("/data/member")).unwrap(), ["restoring"]);
+    // There is no outer marker if only `member/` is writable.
+    put(&disk, "/data/member/restoring", b"");
+    put(&disk, "/data/member/state/data/1.data", b"partial");
+    discard_interrupted_replay(&shared, Path::new("/data"), None).unwrap();
+    assert_only_marked();
     let mut retry = claim(&disk, "/data").unwrap();
-    retry.set_retry();
-    // The outer marker is missing if only `member/` is writable.
-    disk.remove(Path::new("/data/restoring")).unwrap();
     drop(retry.open(None).unwrap());
     retry.abort().unwrap();
-    assert_eq!(disk.read_dir(Path::new("/data/member")).unwrap(), ["restoring"]);
+    assert_only_marked();
+    assert!(is_vacant(&disk, Path::new("/data")).unwrap());
+}
+
+#[test]
+fn migration_does_not_resume_over_etcd_data() {
+    let disk = SimDisk::new();
+    drop(claim(&disk, "/data").unwrap());
+    put(&disk, "/data/member/wal/0000000000000000-0000000000000000.wal", b"etcd's");
+    let before = files(&disk);
+    let reopened = DataDir::open_for_restore(Arc::new(disk.clone()), Path::new("/data"), None);
+    assert!(matches!(reopened, Err(Error::Etcd(_))));
+    assert_eq!(files(&disk), before);
 }
 
 /// Returns every path on the disk, with the checksum of each file.

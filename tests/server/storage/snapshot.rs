@@ -493,6 +493,17 @@ async fn failed_retry_of_an_interrupted_restore_lets_no_member_start_empty() {
     assert!(fs::exists(scratch.path("d/restoring")).unwrap());
     stdout_of(KELSON, &["snapshot", "restore", &good, "--data-dir", &data_dir]);
     stdout_of(KELSON, &["verify", &data_dir]);
+
+    let (etcd, wal) = (scratch.path("etcd"), scratch.path("wal"));
+    fs::create_dir_all(scratch.path("etcd/member")).unwrap();
+    let markers = ["etcd/restoring", "etcd/member/restoring"].map(|name| scratch.path(name));
+    markers.iter().for_each(|marker| fs::write(marker, "").unwrap());
+    stdout_of(KELSON, &["export", "etcd-data-dir", &good, "--data-dir", &etcd, "--wal-dir", &wal]);
+    assert!(markers.iter().all(|marker| !fs::exists(marker).unwrap()));
+    // A marker beside etcd's database does not make the directory that of an unfinished migration.
+    fs::write(&markers[0], "").unwrap();
+    let migrate = ["migrate", "--from", &member.client_url, "--finish", "--data-dir", &etcd];
+    assert!(stderr_of_failure(&migrate).contains("is not empty"));
 }
 
 #[tokio::test]
