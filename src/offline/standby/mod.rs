@@ -90,7 +90,10 @@ impl Standby {
             return Err(recovery_error("no directory to migrate into; set --data-dir"));
         };
         let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-        let dir = if data_dir::is_restoring(&*disk, data_dir)? {
+        // A standby records its source before its IDs. IDs without a source belong to other data, such as
+        // a member that was copied over an interrupted restore.
+        let is_foreign = data_dir::has_identity(&*disk, data_dir)? && !disk.exists(&data_dir.join(SOURCE_FILE))?;
+        let dir = if !is_foreign && data_dir::is_restoring(&*disk, data_dir)? {
             DataDir::open_for_restore(disk, data_dir, config.wal_dir.as_deref())?
         } else {
             restore::ensure_vacant(&*disk, "--data-dir", data_dir).map_err(recovery_error)?;

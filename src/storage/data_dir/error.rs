@@ -49,7 +49,7 @@ pub enum Error {
     /// A restore or migration into the directory has not finished.
     #[error(
         "{} is incomplete. If `kelson migrate` is populating it, complete the migration with --finish. If `kelson \
-         snapshot restore` was interrupted, remove the directory and restore again",
+         snapshot restore` was interrupted, move the directory away and restore again",
         .0.display()
     )]
     Restoring(PathBuf),

@@ -78,7 +78,7 @@ pub use self::lifecycle::{Lifecycle, Stage};
 pub use self::misplaced::{find_member_nearby, find_misplaced_member};
 pub use self::restore_claim::{RestoreClaim, discard_interrupted_replay};
 pub(crate) use self::restore_claim::{is_wal_dir_unused, remove_markers};
-pub use self::survey::{Contents, check_wal_writable, classify, is_restoring};
+pub use self::survey::{Contents, check_wal_writable, classify, has_identity, is_restoring};
 pub use self::takeover::Takeover;
 pub use self::volumes::Volumes;
 

@@ -76,11 +76,13 @@ impl RestoreClaim {
         let disk = &*self.disk;
         let paths = Paths::new(&self.data_dir, self.wal_dir.as_deref());
         remove_data(disk, &paths)?;
-        if self.is_retry {
-            return Ok(());
-        }
         // Remove the markers last, so that partial data is never mistaken for a member.
-        remove_markers(disk, &self.data_dir)?;
+        if !self.is_retry {
+            remove_markers(disk, &self.data_dir)?;
+        } else if kind(disk, &self.data_dir.join(RESTORING))?.is_some() {
+            // The outer marker is enough. Unlike this one, it is ignored once other data has been put here.
+            set_marker(disk, &paths.member.join(RESTORING), false)?;
+        }
         remove_dir_unless_mounted(disk, &paths.member).map_err(io_error("remove", &paths.member))?;
         if !self.is_created {
             return Ok(());

@@ -70,6 +70,11 @@ pub fn is_restoring(disk: &dyn Disk, data_dir: &Path) -> Result<bool, Error> {
     Survey::scan(disk, &Paths::new(data_dir, None))?.is_restoring()
 }
 
+/// Returns true if `data_dir` has the IDs of a member.
+pub fn has_identity(disk: &dyn Disk, data_dir: &Path) -> Result<bool, Error> {
+    Ok(Survey::scan(disk, &Paths::new(data_dir, None))?.has_identity())
+}
+
 /// A point-in-time listing of a member's directories.
 pub(super) struct Survey<'a> {
     disk: &'a dyn Disk,

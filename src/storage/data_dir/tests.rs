@@ -286,10 +286,13 @@ fn retry_never_removes_the_only_marker() {
     discard_interrupted_replay(&shared, Path::new("/data"), None).unwrap();
     assert_only_marked();
     let mut retry = claim(&disk, "/data").unwrap();
+    disk.remove(Path::new("/data/restoring")).unwrap();
     drop(retry.open(None).unwrap());
     retry.abort().unwrap();
     assert_only_marked();
-    assert!(is_vacant(&disk, Path::new("/data")).unwrap());
+
+    claim(&disk, "/data").unwrap().abort().unwrap();
+    assert_eq!(disk.read_dir(Path::new("/data")).unwrap(), ["restoring"]);
 }
 
 #[test]

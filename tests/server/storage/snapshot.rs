@@ -504,6 +504,14 @@ async fn failed_retry_of_an_interrupted_restore_lets_no_member_start_empty() {
     fs::write(&markers[0], "").unwrap();
     let migrate = ["migrate", "--from", &member.client_url, "--finish", "--data-dir", &etcd];
     assert!(stderr_of_failure(&migrate).contains("is not empty"));
+
+    // Nor does a marker beside a member whose WAL is elsewhere.
+    let (copied, wal) = (scratch.path("copied"), scratch.path("copied-wal"));
+    stdout_of(KELSON, &["snapshot", "restore", &good, "--data-dir", &copied, "--wal-dir", &wal]);
+    fs::remove_file(scratch.path("copied/version")).unwrap();
+    fs::write(scratch.path("copied/member/restoring"), "").unwrap();
+    let migrate = ["migrate", "--from", &member.client_url, "--finish", "--data-dir", &copied];
+    assert!(stderr_of_failure(&migrate).contains("is not empty"));
 }
 
 #[tokio::test]
