@@ -17,6 +17,7 @@ use std::sync::Arc;
 
 use super::identity;
 use crate::base::clock::Clock;
+use crate::base::os;
 use crate::config::Config;
 use crate::persist::applied_state::AppliedState;
 use crate::persist::raft_types::{Entry, LogId, MemberInfo, Membership, StoredMembership, log_id};
@@ -31,7 +32,7 @@ use crate::storage::backend::RevisionKey;
 use crate::storage::data_dir::{self, DataDir, RestoreClaim};
 use crate::storage::data_file::DataFiles;
 use crate::storage::etcd_snapshot::{self, Bucket, SnapshotReader};
-use crate::storage::fs::{Disk, RealDisk, encrypted};
+use crate::storage::fs::{Disk, Lock, RealDisk, encrypted};
 use crate::storage::wal::{self, INDEX_MAX, Wal, WalOptions};
 
 /// The snapshot file to restore and the options for reading it.
@@ -339,10 +340,8 @@ pub(crate) fn with_verified_file<T>(
         opened => opened?,
     };
     if source.skip_hash_check {
-        // Pages read at different times can still form a valid tree, so check etcd's file lock. On
-        // a file system without locks, a running etcd goes undetected.
-        let lock = RealDisk.lock_shared(&source.file);
-        return if matches!(lock, Ok(None)) { Err(Error::InUse(source.file.clone())) } else { action(&file) };
+        let _lock = lock_out_etcd(&RealDisk, &source.file)?;
+        return action(&file);
     }
     if !file.has_hash() {
         return Err(Error::NoHash(source.file.clone()));
@@ -350,6 +349,21 @@ pub(crate) fn with_verified_file<T>(
     let (verified, result) = file.while_verifying(&*disk, || action(&file))?;
     verified?;
     result
+}
+
+/// Takes etcd's lock on a database file, because pages read at different times can still form a valid
+/// tree. Returns `None` on a file system without locks, where a running etcd goes undetected.
+fn lock_out_etcd(disk: &dyn Disk, file: &Path) -> Result<Option<Box<dyn Lock>>, Error> {
+    match disk.lock_shared(file) {
+        Ok(Some(lock)) => Ok(Some(lock)),
+        Ok(None) => Err(Error::InUse(file.to_owned())),
+        Err(error) if os::fs::is_lock_unsupported(&error) => Ok(None),
+        Err(error) => Err(Error::Config(format!(
+            "cannot lock {} to check that etcd is stopped ({error}): try again, or take a snapshot with \
+             `etcdctl snapshot save`",
+            file.display()
+        ))),
+    }
 }
 
 /// The contents of a snapshot file other than its records.
@@ -519,10 +533,12 @@ fn open_wal(dir: &DataDir, disk: Arc<dyn Disk>) -> Result<(Wal, wal::WalState), 
 
 #[cfg(test)]
 mod tests {
+    use rustix::io::Errno;
+
     use super::*;
     use crate::config::Encryption;
     use crate::persist::snapshot::StateView;
-    use crate::storage::fs::{Faults, SimDisk};
+    use crate::storage::fs::{Faults, OpenMode, SimDisk};
 
     fn write_empty_snapshot(file: &Path) {
         let applied_state = AppliedState { log_id: Some(log_id(1, 7)), ..AppliedState::default() };
@@ -554,6 +570,18 @@ mod tests {
         assert!(read_file(&config, &source).is_ok());
     }
 
+    #[test]
+    fn database_is_read_unlocked_only_on_a_file_system_without_locks() {
+        let disk = SimDisk::new();
+        let file = Path::new("/db");
+        disk.open(file, OpenMode::Create).unwrap();
+        disk.fail_locks(Errno::MFILE);
+        let error = lock_out_etcd(&disk, file).err().expect("etcd may be running").to_string();
+        assert!(error.starts_with("cannot lock /db "), "{error}");
+        disk.fail_locks(Errno::NOLCK);
+        assert!(lock_out_etcd(&disk, file).unwrap().is_none());
+    }
+
     /// Otherwise the cleanup of a failed restore could delete a WAL that another member has
     /// created.
     #[test]
@@ -579,6 +607,21 @@ mod tests {
             assert!(first.join().unwrap());
         });
         assert!(restore_to("b", None).is_ok());
+    }
+
+    #[test]
+    fn failed_cleanup_is_reported_after_the_original_error() {
+        let disk = SimDisk::new();
+        let data_dir = PathBuf::from("/data");
+        let config = Config { data_dir: Some(data_dir.clone()), ..Config::default() };
+        let result = fill_directory(Arc::new(disk.clone()), &config, |_| {
+            disk.set_faults(Faults { power_off_after: Some(0), ..Faults::default() });
+            Err(Error::Config("the original error".to_owned()))
+        });
+        let Err(Error::Incomplete { dir, reason }) = result else { panic!("the restore must be incomplete") };
+        assert_eq!(dir, data_dir);
+        let cleanup_error = reason.strip_prefix("the original error; ").expect(&reason);
+        assert!(cleanup_error.contains("/data/member"), "{reason}");
     }
 
     /// An interrupted restore must not leave a member that starts healthy but empty.

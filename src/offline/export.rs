@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::stopped_member::StoppedMember;
+use crate::base::os;
 use crate::bootstrap::restore::{self, LogSuffix, Source};
 use crate::config::{Config, Encryption};
 use crate::persist::applied_state::AppliedState;
@@ -114,12 +115,15 @@ fn claim(disk: &dyn Disk, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Vec
     Ok(locks)
 }
 
-/// Returns `None` if `dir` cannot be locked at all, as on some network file systems.
+/// Returns `None` if `dir` cannot be locked at all, as on some network file systems. A restore and a
+/// member refuse to run there, so neither can be writing to it.
 fn create_and_lock(disk: &dyn Disk, dir: &Path) -> Result<Option<Box<dyn Lock>>, String> {
     disk.create_dir_all(dir).map_err(|error| format!("cannot create {}: {error}", dir.display()))?;
     match disk.lock(dir) {
+        Ok(Some(lock)) => Ok(Some(lock)),
         Ok(None) => Err(format!("another process is writing to {}", dir.display())),
-        lock => Ok(lock.ok().flatten()),
+        Err(error) if os::fs::is_lock_unsupported(&error) => Ok(None),
+        Err(error) => Err(format!("cannot lock {} ({error}): try again, or choose another directory", dir.display())),
     }
 }
 
@@ -203,4 +207,36 @@ fn write_data_dir(
     // Write the WAL last, because etcd treats a directory without one as uninitialized.
     let wal_bytes = etcd_wal::encode(config.member_id(), config.cluster_id(), &[], state, &snapshot);
     fs::replace(&**disk, &wal.join(etcd_wal::FIRST_FILE), &wal_bytes).map_err(|error| to_message(&error))
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::io::Errno;
+
+    use super::*;
+    use crate::storage::data_dir::RestoreClaim;
+    use crate::storage::fs::SimDisk;
+
+    /// A directory that holds only the markers of a restore is vacant, so only the lock protects it.
+    #[test]
+    fn failed_lock_keeps_an_export_out_of_a_running_restore() {
+        let disk = SimDisk::new();
+        let data_dir = Path::new("/data");
+        let _restore = RestoreClaim::begin(Arc::new(disk.clone()), data_dir).unwrap();
+        for errno in [Errno::MFILE, Errno::NOMEM, Errno::IO, Errno::ACCESS, Errno::PERM] {
+            disk.fail_locks(errno);
+            let error = claim(&disk, data_dir, None).err().expect("the export must stop");
+            assert!(error.starts_with("cannot lock /data/member ("), "{error}");
+        }
+    }
+
+    #[test]
+    fn export_needs_no_lock_where_a_restore_cannot_run() {
+        for errno in [Errno::NOLCK, Errno::BADF, Errno::OPNOTSUPP, Errno::NOSYS] {
+            let disk = SimDisk::new();
+            disk.fail_locks(errno);
+            assert!(claim(&disk, Path::new("/data"), Some(Path::new("/wal"))).unwrap().is_empty());
+            assert!(RestoreClaim::begin(Arc::new(disk), Path::new("/data")).is_err());
+        }
+    }
 }

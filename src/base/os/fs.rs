@@ -41,8 +41,18 @@ pub fn space(dir: &Path) -> io::Result<[u64; 2]> {
 /// only for calls that have a fallback, and never for a sync.
 pub fn is_refused(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
+    // `ENOTSUP` differs from `EOPNOTSUPP` on macOS.
+    let refusals = [Errno::OPNOTSUPP, Errno::NOTSUP, Errno::NODEV, Errno::NOTTY];
     matches!(error.kind(), InvalidInput | PermissionDenied | Unsupported)
-        || matches!(Errno::from_io_error(error), Some(Errno::OPNOTSUPP | Errno::NODEV | Errno::NOTTY))
+        || Errno::from_io_error(error).is_some_and(|errno| refusals.contains(&errno))
+}
+
+/// Returns true if `flock` failed because the file system does not offer locks on that path. NFS
+/// reports `ENOLCK` without a lock daemon, and `EBADF` for a descriptor that is not open for writing.
+/// A denied permission does not count, because another process may still hold the lock.
+pub fn is_lock_unsupported(error: &io::Error) -> bool {
+    let unsupported = [Errno::NOLCK, Errno::BADF, Errno::OPNOTSUPP, Errno::NOTSUP, Errno::NOSYS, Errno::INVAL];
+    Errno::from_io_error(error).is_some_and(|errno| unsupported.contains(&errno))
 }
 
 /// Changes the owner of `path`, without following a symbolic link.

@@ -78,6 +78,7 @@ struct Machine {
 struct FaultState {
     faults: Faults,
     powered_off: bool,
+    lock_error: Option<Errno>,
 }
 
 #[derive(Default)]
@@ -159,6 +160,12 @@ impl SimDisk {
     /// Replaces the injected faults.
     pub fn set_faults(&self, faults: Faults) {
         self.0.faults.lock().faults = faults;
+    }
+
+    /// Makes every attempt to take a lock fail with `errno`, until the next crash.
+    #[cfg(test)]
+    pub(crate) fn fail_locks(&self, errno: Errno) {
+        self.0.faults.lock().lock_error = Some(errno);
     }
 
     /// Returns the number of write boundaries so far.
@@ -434,6 +441,9 @@ impl Disk for SimDisk {
     }
 
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
+        if let Some(errno) = self.0.faults.lock().lock_error {
+            return Err(errno.into());
+        }
         if !self.exists(path)? {
             self.open(path, OpenMode::Create)?;
         }
