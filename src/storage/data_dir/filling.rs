@@ -95,6 +95,17 @@ impl DataDir {
         self.set_marker(RESTORING, false)
     }
 
+    /// Removes the outer marker of a restore whose `member/` has been replaced. It is ignored now, but
+    /// would keep the member from rejoining after a wipe. A failure is only logged.
+    pub(super) fn remove_stale_marker(&self) {
+        let marker = self.paths.root.join(RESTORING);
+        if etcd_files::is_empty_file(&*self.disk, &marker)
+            && let Err(error) = set_marker(&*self.disk, &marker, false)
+        {
+            tracing::warn!(%error, "cannot remove the marker of an earlier restore; delete that file");
+        }
+    }
+
     /// Durably removes the WAL and state during a restore or import. Both must be closed.
     pub fn clear(&mut self) -> Result<(), Error> {
         let [restoring, importing] =

@@ -333,6 +333,9 @@ impl DataDir {
             self.guard_against_etcd();
         }
         self.write_outer_version();
+        if self.purpose != Purpose::Restore {
+            self.remove_stale_marker();
+        }
         Ok(())
     }
 

@@ -49,7 +49,8 @@ impl RestoreClaim {
         if !is_vacant(&*disk, data_dir)? {
             return Err(in_use(data_dir));
         }
-        let (outer_marker, marker) = (data_dir.join(RESTORING), member.join(RESTORING));
+        let outer_marker = data_dir.join(RESTORING);
+        let marker = member.join(RESTORING);
         let is_retry = !is_created && kind(&*disk, &outer_marker)?.or(kind(&*disk, &marker)?).is_some();
         ignore_not_writable(set_marker(&*disk, &outer_marker, true))?;
         set_marker(&*disk, &marker, true)?;
@@ -76,13 +77,12 @@ impl RestoreClaim {
         let disk = &*self.disk;
         let paths = Paths::new(&self.data_dir, self.wal_dir.as_deref());
         remove_data(disk, &paths)?;
-        // Remove the markers last, so that partial data is never mistaken for a member.
-        if !self.is_retry {
-            remove_markers(disk, &self.data_dir)?;
-        } else if kind(disk, &self.data_dir.join(RESTORING))?.is_some() {
-            // The outer marker is enough. Unlike this one, it is ignored once other data has been put here.
-            set_marker(disk, &paths.member.join(RESTORING), false)?;
+        if self.is_retry {
+            // The outer marker is not enough, because `member/` may be a volume that outlives its parent.
+            return Ok(());
         }
+        // Remove the markers last, so that partial data is never mistaken for a member.
+        remove_markers(disk, &self.data_dir)?;
         remove_dir_unless_mounted(disk, &paths.member).map_err(io_error("remove", &paths.member))?;
         if !self.is_created {
             return Ok(());

@@ -146,6 +146,8 @@ impl<'a> Survey<'a> {
         if self.has_etcd_data() {
             return Err(Error::Etcd(self.paths.root.clone()));
         }
+        // A member that was copied over the unfinished data must not be cleared with it.
+        self.labels.check_member(self.paths)?;
         let is_legacy = self.labels.incarnation().is_none() && self.has_state_dir;
         let is_populated = match self.has_wal() {
             true => self.has(VERSION) || is_legacy && self.has_outer_version,

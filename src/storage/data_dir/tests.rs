@@ -286,13 +286,40 @@ fn retry_never_removes_the_only_marker() {
     discard_interrupted_replay(&shared, Path::new("/data"), None).unwrap();
     assert_only_marked();
     let mut retry = claim(&disk, "/data").unwrap();
-    disk.remove(Path::new("/data/restoring")).unwrap();
     drop(retry.open(None).unwrap());
     retry.abort().unwrap();
     assert_only_marked();
+    assert!(is_vacant(&disk, Path::new("/data")).unwrap());
 
-    claim(&disk, "/data").unwrap().abort().unwrap();
-    assert_eq!(disk.read_dir(Path::new("/data")).unwrap(), ["restoring"]);
+    // Only `member/` is a volume, and the next container has a new parent directory.
+    disk.remove(Path::new("/data/restoring")).unwrap();
+    assert!(open_error(&disk, None).contains("is incomplete"));
+}
+
+#[test]
+fn start_removes_the_marker_of_a_restore_that_a_member_has_replaced() {
+    let disk = SimDisk::new();
+    initialize(&mut open(&disk));
+    put(&disk, "/data/restoring", b"");
+    open(&disk).commit().unwrap();
+    remove_all(&disk, Path::new("/data/member")).unwrap();
+    assert!(open(&disk).is_new());
+}
+
+#[test]
+fn migration_does_not_resume_over_a_copied_member() {
+    let disk = SimDisk::new();
+    drop(claim(&disk, "/data").unwrap().open(None).unwrap());
+    // The WAL of the copied member is elsewhere.
+    for label in ["incarnation-00000000000000aa", "state/state-of-00000000000000aa"] {
+        put(&disk, &format!("/data/member/{label}"), b"");
+    }
+    put(&disk, "/data/member/version", b"3\n");
+    put(&disk, "/data/member/state/data/1.data", b"the copied member's");
+    let before = files(&disk);
+    let reopened = DataDir::open_for_restore(Arc::new(disk.clone()), Path::new("/data"), None);
+    assert!(matches!(reopened, Err(Error::Mixed(_))));
+    assert_eq!(files(&disk), before);
 }
 
 #[test]
