@@ -21,6 +21,8 @@ NODES = 1000
 CYCLES = 24
 PERIODS_PER_CYCLE = 150
 FAULT_SHARE = 0.2
+# If a hypervisor takes more of the machine's CPU time, the delays show the host's speed instead of the members'.
+STOLEN_SHARE_MAX = 0.01
 DESCRIPTORS, DELAY_P50, DELAY_P99 = "Descriptors", "Median event delay, ms", "p99 event delay, ms"
 
 
@@ -48,6 +50,13 @@ LIMITS = {
     DELAY_P50: Limit(1.25, 0.5),
     DELAY_P99: Limit(1.5, 5),
 }
+
+
+def judge(metric: str, values: list[float], stolen_shares: list[float]) -> str:
+    """Returns the verdict on one measurement. A slow host could cause a growth of the delays, or hide one."""
+    if metric in (DELAY_P50, DELAY_P99) and max(last_quarters(stolen_shares)) > STOLEN_SHARE_MAX:
+        return "inconclusive"
+    return "GROWS" if LIMITS[metric].is_exceeded(values) else "flat"
 
 
 def pause(members: list[Member], seconds: float) -> None:
@@ -100,6 +109,7 @@ def run(trial: Trial) -> Samples:
     nodes, seconds, seeds = trial.scaled(NODES), PERIODS_PER_CYCLE * trial.options.seconds, itertools.count()
     backups = trial.directory / "backups"
     series: dict[tuple[str, str], list[float]] = defaultdict(list)
+    stolen_shares: list[float] = []
     with trial.members(kubernetes.API_SERVERS) as members:
         for member in members:
             member.flags += ["--self-heal", f"--backup-dir={backups}"]
@@ -122,11 +132,13 @@ def run(trial: Trial) -> Samples:
                 members[0].call("kv/compaction", revision=compact_to)
                 compact_to = members[0].revision()
                 reports = [(stream, json.loads(host.output(process))) for stream, process in generators]
-            # These values are not judged. They show whether a longer delay comes from the members or the host.
+            stolen = host.stolen_seconds() - stolen_before
+            stolen_shares.append(stolen / ((1 - FAULT_SHARE) * seconds * (os.cpu_count() or 1)))
+            # These values show whether a longer delay comes from the members or the host.
             context = {
                 "CPU, s, members": host.cpu_seconds(*pids) - members_before,
                 "CPU, s, generators": finished_children_seconds() - generators_before,
-                "CPU, s, stolen by the hypervisor": host.stolen_seconds() - stolen_before,
+                "CPU, s, stolen by the hypervisor": stolen,
                 "Host's fsync, ms": host.fsync_ms(trial.directory),
             }
             await_agreement(members)
@@ -146,12 +158,15 @@ def run(trial: Trial) -> Samples:
             print(f"{cycle + 1}, {fault.__name__}:", *figures, sep=" | ", flush=True)
     print(host.run(trial.binary, "backup", "drill", f"--from={backups}"))
 
-    growing = [key for key, values in series.items() if LIMITS[key[0]].is_exceeded(values)]
+    verdicts = []
     for (metric, row), values in series.items():
         earlier, later = last_quarters(values)
-        verdict = "GROWS" if (metric, row) in growing else "flat"
+        verdict = judge(metric, values, stolen_shares)
+        verdicts.append(verdict)
         print(f"{verdict}: {metric}, {row}: {tables.number(earlier)}, then {tables.number(later)}")
         yield metric, f"{row}, third quarter", earlier
         yield metric, f"{row}, fourth quarter", later
-    if growing:
-        raise RuntimeError(f"{len(growing)} measurements grow")
+    if "GROWS" in verdicts:
+        raise RuntimeError(f"{verdicts.count('GROWS')} measurements grow")
+    if "inconclusive" in verdicts:
+        raise RuntimeError(f"a hypervisor took over {STOLEN_SHARE_MAX:.0%} of the CPU time; repeat on a quieter host")

@@ -30,6 +30,8 @@ class Format:
     # Marks the end of the suite's own setup. Before that line, nothing has been tested.
     started: str | None = None
     inconclusive_exit_code: int | None = None
+    # Shows that the run finished without a verdict, for a suite that has no exit code for that.
+    inconclusive: str | None = None
 
 
 @dataclass(frozen=True)

@@ -37,7 +37,7 @@ def judge(expected: Format, code: int, output: str) -> tuple[Status, str]:
         return Status.FAILED, text
     if expected.started and not find(expected.started, output):
         return Status.NOT_RUN, f"its setup ended with exit status {code}"
-    if code == expected.inconclusive_exit_code:
+    if code == expected.inconclusive_exit_code or find(expected.inconclusive, output):
         return Status.INCONCLUSIVE, text
     if code != 0:
         return Status.FAILED, f"exit status {code}; {summary}" if summary else text
