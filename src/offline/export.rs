@@ -116,7 +116,7 @@ fn claim(disk: &dyn Disk, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Vec
 }
 
 /// Returns `None` if `dir` cannot be locked at all, as on some network file systems. A restore and a
-/// member refuse to run there, so neither can be writing to it.
+/// member stop on the same error, but another export or another host goes undetected.
 fn create_and_lock(disk: &dyn Disk, dir: &Path) -> Result<Option<Box<dyn Lock>>, String> {
     disk.create_dir_all(dir).map_err(|error| format!("cannot create {}: {error}", dir.display()))?;
     match disk.lock(dir) {
