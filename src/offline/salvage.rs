@@ -22,7 +22,7 @@ use crate::state::meta::Meta;
 use crate::storage::data_dir::{self, DataDir, RestoreClaim};
 use crate::storage::data_file::{DataFiles, is_data_loss};
 use crate::storage::fs::{Disk, RealDisk};
-use crate::storage::wal::salvage::{SalvageResult, last_synced, salvage};
+use crate::storage::wal::salvage::{SalvageResult, find_foreign_segment, last_synced, salvage};
 use crate::storage::wal::{self, Wal};
 
 /// Summary of the recovered and lost data.
@@ -51,7 +51,7 @@ pub struct SalvageReport {
 /// not modified. Blocks until everything is durable.
 ///
 /// # Errors
-/// Fails if no usable state remains, or on an I/O error.
+/// Fails if no usable state remains, if the WAL is known to be another member's, or on an I/O error.
 pub fn recover(config: &Config, source_dir: &Path, source_wal_dir: Option<&Path>) -> Result<SalvageReport, String> {
     let to_message = |error: data_dir::Error| error.to_string();
     restore::check(config).map_err(|error| error.to_string())?;
@@ -69,6 +69,16 @@ pub fn recover(config: &Config, source_dir: &Path, source_wal_dir: Option<&Path>
             "the WAL directory {} does not exist: check --from-wal-dir, and that its file system is mounted. If the \
              WAL is lost, pass an empty directory as --from-wal-dir",
             dir.wal_dir().display()
+        ));
+    }
+    // The other segments may be foreign too, and only the operator can know.
+    let foreign = find_foreign_segment(&**dir.disk(), dir.wal_dir(), &recover::watermark_path(&dir));
+    if let Some(segment) = foreign.map_err(|error| error.to_string())? {
+        return Err(format!(
+            "{} is not the file that this member wrote, so it may hold another cluster's writes. Move it and every \
+             other segment that was copied in out of that directory. If in doubt, pass an empty directory as \
+             --from-wal-dir",
+            segment.display()
         ));
     }
     let data_dir = config.data_dir.clone().unwrap_or_default();

@@ -5,7 +5,7 @@
 //! normally.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
@@ -13,7 +13,7 @@ use super::segment::{self, FIRST_OFFSET, LOG, Segment};
 use super::watermark::Watermark;
 use super::{Error, LogEntry, io_error};
 use crate::storage::encryption::Cipher;
-use crate::storage::fs::{Disk, OpenMode, PAGE_BYTES};
+use crate::storage::fs::{Disk, OpenMode, PAGE_BYTES, is_transient};
 use crate::storage::wal::format::{
     Kind, RECORD_ALIGN, RECORD_HEADER_BYTES, Record, SEGMENT_HEADER_BYTES, SegmentHeader, StreamState,
 };
@@ -69,6 +69,24 @@ pub fn salvage(disk: &dyn Disk, dir: &Path, from: u64, cipher: Option<&Cipher>) 
 pub fn last_synced(disk: &dyn Disk, watermark: &Path) -> Result<Option<u64>, Error> {
     let watermark = Watermark::read(disk, watermark).map_err(io_error("read", watermark))?;
     Ok(watermark.and_then(|watermark| watermark.next_index.checked_sub(1)))
+}
+
+/// Returns the segment in `dir` that the watermark file shows to be from another WAL. A missing or
+/// unreadable segment proves nothing.
+///
+/// # Errors
+/// Fails on a transient I/O error.
+pub fn find_foreign_segment(disk: &dyn Disk, dir: &Path, watermark: &Path) -> Result<Option<PathBuf>, Error> {
+    let Some(watermark) = Watermark::read(disk, watermark).map_err(io_error("read", watermark))? else {
+        return Ok(None);
+    };
+    let path = segment::path(dir, watermark.end.segment(), LOG);
+    let mut page = [0; SEGMENT_HEADER_BYTES];
+    match disk.open(&path, OpenMode::Read).and_then(|file| file.read_at(0, &mut page)) {
+        Ok(_) => Ok(SegmentHeader::decode(&page).is_ok_and(|header| header.epoch != watermark.epoch).then_some(path)),
+        Err(error) if is_transient(&error) => Err(io_error("read", &path)(error)),
+        Err(_) => Ok(None),
+    }
 }
 
 fn segment_number(name: &str) -> Option<u32> {

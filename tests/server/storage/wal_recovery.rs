@@ -127,6 +127,30 @@ async fn an_older_copy_of_the_wal_is_refused_after_a_kill_and_recover_reports_th
 }
 
 #[tokio::test]
+async fn recover_replays_no_segment_of_another_member() {
+    let roots = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let mut other = start_member(roots[0].path()).await;
+    for number in 0..20 {
+        other.client().put(&format!("other/{number}"), "foreign").await;
+    }
+    other.stop().await;
+    let mut member = start_member(roots[1].path()).await;
+    member.client().put("key", "own").await;
+    member.stop().await;
+    let segment = wal_files(&member, "log").swap_remove(0);
+    fs::copy(&wal_files(&other, "log")[0], &segment).unwrap();
+
+    let target = roots[1].path().join("new");
+    let recover = || run_offline_tool(&member, &["recover"], &["--data-dir".as_ref(), target.as_ref()]);
+    let (is_done, report) = recover();
+    assert!(!is_done && report.contains("0000000001.log is not the file that this member wrote"), "{report}");
+    assert!(!target.exists());
+    fs::remove_file(&segment).unwrap();
+    let (is_done, report) = recover();
+    assert!(is_done && report.contains("revision 2, 1 key"), "{report}");
+}
+
+#[tokio::test]
 async fn recover_without_a_wal_needs_an_empty_directory_and_never_rules_out_a_loss() {
     let root = tempfile::tempdir().unwrap();
     let mut member = start_member(root.path()).await;
