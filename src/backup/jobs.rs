@@ -118,7 +118,7 @@ impl UploadContext {
 
     /// Fails if the backup volume is not mounted.
     pub fn check_volume(&self) -> io::Result<()> {
-        self.volume.as_ref().map_or(Ok(()), |volume| volume.check(self.node.storage().snapshots.write_gate()))
+        self.volume.as_ref().map_or(Ok(()), |volume| volume.check(self.node.storage().snapshots.dir()))
     }
 
     /// Resumes the cluster's newest timeline or starts a new one. Returns `None` while there is

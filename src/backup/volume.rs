@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::catalog::parse_timeline;
 use crate::config::Config;
+use crate::storage::data_file::DataFiles;
 use crate::storage::fs::{self, Disk, RealDisk};
-use crate::storage::write_gate::WriteGate;
 
 /// The file system that holds a backup directory.
 #[derive(Deserialize, PartialEq, Serialize)]
@@ -40,11 +40,11 @@ impl VolumeGuard {
         Some(Self { dir: dir.components().collect(), record, has_warned: Mutex::new(false) })
     }
 
-    /// Checks the volume, and records it if it is new. Blocks.
+    /// Checks the volume, and records it beside the member's `files` if it is new. Blocks.
     ///
     /// # Errors
     /// Fails if the recorded volume is gone, or the record is unreadable.
-    pub fn check(&self, write_gate: &WriteGate) -> io::Result<()> {
+    pub fn check(&self, files: &DataFiles) -> io::Result<()> {
         // Reading the directory comes first, because it triggers an automount.
         let has_backups = self.has_backups();
         // The store reports a path that cannot be resolved.
@@ -68,9 +68,9 @@ impl VolumeGuard {
         }
         let content = serde_json::to_vec(&current)?;
         let mut has_warned = self.has_warned.lock();
-        let _guard = write_gate.enter()?;
+        let _guard = files.options().write_gate.enter()?;
         // A full data disk must not stop the backups.
-        if let Err(error) = fs::replace(&RealDisk, &self.record, &content)
+        if let Err(error) = fs::replace(&**files.disk(), &self.record, &content)
             && !std::mem::replace(&mut *has_warned, true)
         {
             tracing::warn!(%error, path = %self.record.display(), "backup: failed to record the volume; retrying");

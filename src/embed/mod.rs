@@ -529,7 +529,7 @@ impl Server {
                 promoted = promoted => promoted?,
             }
         }
-        rejoin::free_last_quarantine(&config).await;
+        rejoin::free_last_quarantine(&config, self.files.data_dir.as_ref()).await;
         self.listen_for_clients(&config, transports, metrics)?;
         if let Some(data_dir) = &mut self.files.data_dir {
             data_dir.finish_upgrade();

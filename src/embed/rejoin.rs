@@ -8,7 +8,7 @@ use crate::base::task;
 use crate::bootstrap;
 use crate::bootstrap::self_heal::{self, Applicant, Cause};
 use crate::config::Config;
-use crate::storage::data_dir::Lifecycle;
+use crate::storage::data_dir::{DataDir, Lifecycle};
 use crate::storage::fs::{Disk, RealDisk};
 use crate::tls::Transports;
 
@@ -22,9 +22,9 @@ pub(super) fn resume(config: &Config) -> Result<(), bootstrap::Error> {
 }
 
 /// Makes room for the next repair. Call this only once the member has caught up.
-pub(super) async fn free_last_quarantine(config: &Config) {
-    let Some(data_dir) = config.data_dir.as_ref().filter(|_| self_heal::may_rejoin(config)) else { return };
-    let dir = Lifecycle::new(disk(), data_dir, config.wal_dir.as_deref());
+pub(super) async fn free_last_quarantine(config: &Config, data_dir: Option<&DataDir>) {
+    let Some(data_dir) = data_dir.filter(|_| self_heal::may_rejoin(config)) else { return };
+    let dir = Lifecycle::new(data_dir.disk().clone(), data_dir.root(), config.wal_dir.as_deref());
     if let Ok(Err(error)) = task::spawn_blocking(move || dir.free_last_quarantine()).await {
         tracing::warn!(%error, "cannot renumber the last quarantine directory");
     }

@@ -21,7 +21,6 @@ use crate::maintenance::space_alarm::memory::MemoryGuard;
 use crate::maintenance::space_alarm::{self, AlarmMarker};
 use crate::maintenance::supervisor::{self, SupervisedTasks};
 use crate::raft::Node;
-use crate::storage::fs::RealDisk;
 
 /// Time after the drain in which the last writes may be backed up. With the rest of a shutdown, it
 /// stays below the 10 s after which `docker stop` kills a container.
@@ -70,7 +69,8 @@ impl Tasks {
         });
         if let Some(dir) = &config.data_dir {
             let write_gate = storage.snapshots.write_gate().clone();
-            let marker = AlarmMarker::new(Arc::new(RealDisk), dir.join("member/nospace"), write_gate);
+            let disk = storage.snapshots.dir().disk().clone();
+            let marker = AlarmMarker::new(disk, dir.join("member/nospace"), write_gate);
             let memory = MemoryGuard::new(config.memory_limit_bytes, dir.clone(), config.wal_dir.clone());
             running.spawn_on(DiskMonitor::new(node.clone()).run(), raft);
             running.spawn_on(space_alarm::run(node.clone(), marker, memory), raft);

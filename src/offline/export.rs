@@ -89,13 +89,12 @@ pub fn export(
     };
     let members = initial_members(config)?;
     let _locks = claim(&*disk, data_dir, config.wal_dir.as_deref())?;
+    let disk = data_dir::anchor(disk, data_dir, config.wal_dir.as_deref()).map_err(|error| error.to_string())?;
     let sizes = store.sizes();
     let disk = progress::wrap(disk, sizes.live_bytes + sizes.history_bytes, on_progress);
     write_data_dir(&disk, config, data_dir, &store, applied, &members).map_err(|reason| {
         format!("cannot finish writing {} ({reason}): remove it before you try again", data_dir.display())
     })?;
-    // An interrupted restore, or one that has lost the lock to this export, leaves its markers.
-    data_dir::remove_markers(&*disk, data_dir).map_err(|error| error.to_string())?;
     Ok(summary)
 }
 
@@ -177,9 +176,10 @@ fn write_data_dir(
     let to_message = |error: &dyn std::fmt::Display| error.to_string();
     let db = data_dir.join(ETCD_DB);
     let wal = config.wal_dir.clone().unwrap_or_else(|| data_dir.join(ETCD_WAL));
-    for dir in [fs::parent_of(&db), &wal] {
-        disk.create_dir_all(dir).map_err(|error| to_message(&error))?;
-    }
+    // Without these two files, kelson and etcd would start empty after an interruption.
+    data_dir::mark_unfinished(&**disk, data_dir).map_err(|error| to_message(&error))?;
+    etcd_wal::write_placeholder(&**disk, &wal).map_err(|error| to_message(&error))?;
+    disk.create_dir_all(fs::parent_of(&db)).map_err(|error| to_message(&error))?;
     // Rounded, so that all members get the same index, and with a margin for the entries that
     // followed a snapshot.
     let last_index = (applied.index / HardState::EXPORT_INDEX_STEP + 2) * HardState::EXPORT_INDEX_STEP;
@@ -204,17 +204,20 @@ fn write_data_dir(
     let (name, bytes) = etcd_wal::snap_file(members, &snapshot);
     fs::replace(&**disk, &db.with_file_name(name), &bytes).map_err(|error| to_message(&error))?;
     let state = HardState { term: LogSuffix::after_restore(applied.leader_id.term).term, vote: 0, commit: last_index };
-    // Write the WAL last, because etcd treats a directory without one as uninitialized.
+    // The markers go first, so that none outlives a complete export. The database now stops kelson.
+    data_dir::remove_markers(&**disk, data_dir).map_err(|error| to_message(&error))?;
     let wal_bytes = etcd_wal::encode(config.member_id(), config.cluster_id(), &[], state, &snapshot);
     fs::replace(&**disk, &wal.join(etcd_wal::FIRST_FILE), &wal_bytes).map_err(|error| to_message(&error))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
     use rustix::io::Errno;
 
     use super::*;
-    use crate::storage::data_dir::RestoreClaim;
+    use crate::storage::data_dir::{Contents, RestoreClaim};
     use crate::storage::fs::SimDisk;
 
     /// A directory that holds only the markers of a restore is vacant, so only the lock protects it.
@@ -228,6 +231,34 @@ mod tests {
             let error = claim(&disk, data_dir, None).err().expect("the export must stop");
             assert!(error.starts_with("cannot lock /data/member ("), "{error}");
         }
+    }
+
+    #[test]
+    fn no_server_starts_empty_on_an_unfinished_export() {
+        let sim = SimDisk::new();
+        let data_dir = Path::new("/data");
+        let wal = data_dir.join(ETCD_WAL);
+        let _locks = claim(&sim, data_dir, None).unwrap();
+        let checks = Arc::new(AtomicUsize::new(0));
+        let check_directory = {
+            let (sim, wal, checks) = (sim.clone(), wal.clone(), checks.clone());
+            move |_, _| {
+                if sim.exists(Path::new("/data/member/snap")).unwrap() {
+                    assert!(!matches!(data_dir::classify(&sim, data_dir, None), Ok(Contents::Empty)));
+                    // etcd bootstraps only if it finds no segment.
+                    assert!(sim.exists(&wal.join(etcd_wal::FIRST_FILE)).unwrap());
+                    assert!(etcd_wal::read(&sim, &wal, 0).is_err());
+                    checks.fetch_add(1, Ordering::Relaxed);
+                }
+            }
+        };
+        let disk = progress::wrap(Arc::new(sim.clone()), 1, Arc::new(check_directory));
+        let config = Config::default();
+        let members = initial_members(&config).unwrap();
+        write_data_dir(&disk, &config, data_dir, &Store::new(), log_id(FIRST_TERM, 0), &members).unwrap();
+
+        assert!(checks.load(Ordering::Relaxed) > 0);
+        assert_eq!(data_dir::classify(&sim, data_dir, None).unwrap(), Contents::Etcd);
     }
 
     #[test]

@@ -46,10 +46,10 @@ pub enum Error {
         dir = .0.display()
     )]
     Etcd(PathBuf),
-    /// A restore or migration into the directory has not finished.
+    /// A restore, export or migration into the directory has not finished.
     #[error(
-        "{} is incomplete. If `kelson migrate` is populating it, complete the migration with --finish. If `kelson \
-         snapshot restore` was interrupted, move the directory away and restore again",
+        "{} is incomplete. If `kelson migrate` is populating it, complete the migration with --finish. If a restore \
+         or an export was interrupted, move the directory away and run that command again",
         .0.display()
     )]
     Restoring(PathBuf),

@@ -19,7 +19,7 @@
 //!
 //! member/importing         marker: an import from etcd is incomplete or provisional (`takeover`)
 //! member/log/wal-of-import marker: this WAL belongs to a provisional import
-//! member/restoring         marker: a restore or `kelson migrate` is populating the directory
+//! member/restoring         marker: a restore, an export or `kelson migrate` is populating the directory
 //! member/unstarted         marker: a restore is complete and no member has started on it
 //! member/restored          marker: the member has not taken part in its cluster since a restore
 //! member/refetching        marker: --resync-from-peers is replacing the WAL and state
@@ -64,7 +64,7 @@ use self::keys::DeferredKeys;
 use self::locks::Locks;
 use self::survey::{Purpose, Survey};
 use super::etcd_wal;
-use super::fs::{self, Disk, Kind, OpenMode};
+use super::fs::{self, AnchoredDisk, Disk, Kind, OpenMode};
 use super::write_gate::WriteGate;
 use crate::base::member_scope::check_cancelled;
 use crate::storage::encryption::Cipher;
@@ -77,7 +77,7 @@ pub use self::leftovers::list_leftovers;
 pub use self::lifecycle::{Lifecycle, Stage};
 pub use self::misplaced::{find_member_nearby, find_misplaced_member};
 pub use self::restore_claim::{RestoreClaim, discard_interrupted_replay};
-pub(crate) use self::restore_claim::{is_wal_dir_unused, remove_markers};
+pub(crate) use self::restore_claim::{is_wal_dir_unused, mark_unfinished, remove_markers};
 pub use self::survey::{Contents, check_wal_writable, classify, has_identity, is_restoring};
 pub use self::takeover::Takeover;
 pub use self::volumes::Volumes;
@@ -262,6 +262,7 @@ impl DataDir {
         let has_unrecorded_etcd = survey.has_unrecorded_etcd();
         let deferred_keys = DeferredKeys::new(purpose == Purpose::Start && !is_new);
         let (write_gate, was_unstarted) = (Arc::default(), kind(&*disk, &paths.member.join(UNSTARTED))?.is_some());
+        let disk = if purpose.is_read_only() { disk } else { anchor(disk, data_dir, wal_dir)? };
         let mut dir = Self {
             disk,
             paths,
@@ -514,10 +515,20 @@ impl DataDir {
         &self.write_gate
     }
 
-    /// The disk that holds the directory.
+    /// The disk that holds the directory. It refuses changes once the directory has been moved or replaced.
     pub fn disk(&self) -> &Arc<dyn Disk> {
         &self.disk
     }
+}
+
+/// Confines the changes through `disk` to the directories that the caller has locked.
+pub(crate) fn anchor(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Arc<dyn Disk>, Error> {
+    let paths = Paths::new(data_dir, wal_dir);
+    let mut disk = AnchoredDisk::new(disk);
+    for (scope, dir) in [(&paths.root, &paths.member), (&paths.wal, &paths.wal)] {
+        disk.anchor(scope, dir).map_err(io_error("open", dir))?;
+    }
+    Ok(Arc::new(disk))
 }
 
 /// Rejects a `--wal-dir` that is the data directory itself.

@@ -13,7 +13,7 @@ use super::keys::KEY_FILES;
 use super::locks::Locks;
 use super::survey::Purpose;
 use super::{
-    DataDir, Error, LOCK, LOST_AND_FOUND, MEMBER, Paths, RESTORING, VERSION, check_paths, ensure_dir,
+    DataDir, Error, LOCK, LOST_AND_FOUND, MEMBER, Paths, RESTORING, VERSION, anchor, check_paths, ensure_dir,
     ignore_not_writable, is_same_dir, kind, list, pairing, parse_wal_file_name, set_marker,
 };
 use crate::storage::fs::{self, Disk, Kind};
@@ -21,7 +21,10 @@ use crate::storage::fs::{self, Disk, Kind};
 /// A locked directory that is marked as the target of a restore. Dropping the claim leaves the
 /// marker, which only a finished restore or export and [`RestoreClaim::abort`] remove.
 pub struct RestoreClaim {
+    /// Refuses to change directories that have replaced the claimed ones.
     disk: Arc<dyn Disk>,
+    /// Removes empty directories once `member/` is gone.
+    unanchored_disk: Arc<dyn Disk>,
     data_dir: PathBuf,
     /// The `--wal-dir`, once it has been found vacant under its lock.
     wal_dir: Option<PathBuf>,
@@ -54,7 +57,9 @@ impl RestoreClaim {
         let is_retry = !is_created && kind(&*disk, &outer_marker)?.or(kind(&*disk, &marker)?).is_some();
         ignore_not_writable(set_marker(&*disk, &outer_marker, true))?;
         set_marker(&*disk, &marker, true)?;
-        Ok(Self { disk, data_dir: data_dir.to_owned(), wal_dir: None, is_created, is_retry, locks })
+        let unanchored_disk = disk.clone();
+        let disk = anchor(disk, data_dir, None)?;
+        Ok(Self { disk, unanchored_disk, data_dir: data_dir.to_owned(), wal_dir: None, is_created, is_retry, locks })
     }
 
     /// Claims `wal_dir` too, and opens the directory. The result shares the locks of this claim.
@@ -66,6 +71,7 @@ impl RestoreClaim {
             if !is_wal_dir_unused(&*self.disk, &self.data_dir, wal_dir)? {
                 return Err(in_use(wal_dir));
             }
+            self.disk = anchor(self.disk.clone(), &self.data_dir, Some(wal_dir))?;
             self.wal_dir = Some(wal_dir.to_owned());
         }
         DataDir::open_with_locks(Purpose::Restore, self.disk.clone(), &self.data_dir, wal_dir, self.locks.clone())
@@ -89,6 +95,7 @@ impl RestoreClaim {
         }
         // Without `member/` nothing is locked, and another process may already be writing here. Only
         // empty directories are removed.
+        let disk = &*self.unanchored_disk;
         let inner_wal = self.wal_dir.as_deref().and_then(|wal_dir| fs::path_below(&self.data_dir, wal_dir));
         for inner in inner_wal.unwrap_or_default().ancestors() {
             let dir: PathBuf = self.data_dir.join(inner).components().collect();
@@ -194,6 +201,11 @@ fn remove_data(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
         ignore_not_writable(set_marker(disk, &paths.root.join(name), false))?;
     }
     Ok(())
+}
+
+/// Keeps members from starting on `data_dir` until [`remove_markers`]. The caller holds the lock of `member/`.
+pub(crate) fn mark_unfinished(disk: &dyn Disk, data_dir: &Path) -> Result<(), Error> {
+    set_marker(disk, &data_dir.join(MEMBER).join(RESTORING), true)
 }
 
 /// Removes the markers of an unfinished restore from `data_dir`. The caller holds the lock of `member/`.

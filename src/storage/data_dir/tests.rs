@@ -481,3 +481,19 @@ fn truncated_resync_marker_deletes_nothing() {
     assert_eq!(dir.begin_resync().unwrap(), "damaged-1");
     assert!(disk.exists(Path::new("/data/member/state/damaged-1/snapshot/0000000000000001.db")).unwrap());
 }
+
+#[test]
+fn failed_restore_leaves_a_directory_alone_that_replaced_its_own() {
+    let root = tempfile::tempdir().unwrap();
+    let target = root.path().join("data");
+    let mut claim = RestoreClaim::begin(Arc::new(fs::RealDisk), &target).unwrap();
+    drop(claim.open(None).unwrap());
+    std::fs::rename(&target, root.path().join("aside")).unwrap();
+    std::fs::create_dir_all(target.join("member/log")).unwrap();
+    let files = ["member/identity", "member/log/0000000001.log", "version"].map(|name| target.join(name));
+    files.iter().for_each(|file| std::fs::write(file, "other").unwrap());
+
+    let error = claim.abort().unwrap_err().to_string();
+    assert!(error.contains("was replaced while it was in use"), "{error}");
+    assert!(files.iter().all(|file| file.exists()));
+}

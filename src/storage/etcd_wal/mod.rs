@@ -52,6 +52,9 @@ const GUARD_TEXT: &str = "\n\n\
     the new one.\n\
     If there was an etcd here before, its data is kept: without this file it starts with what it had then. Leave the\n\
     files in member/snap as they are, also an empty `db`.\n\n";
+const PLACEHOLDER_TEXT: &str = "\n\n\
+    `kelson export` did not finish, and this file keeps etcd from starting without the data.\n\
+    Remove the data directory and this file, and export again.\n\n";
 
 /// The decoded content of an etcd WAL.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -242,11 +245,26 @@ pub fn write_guard(disk: &dyn Disk, dir: &Path) -> std::io::Result<()> {
         return Ok(());
     }
     disk.create_dir_all(dir)?;
+    fs::replace(disk, &path, &unreadable_segment(GUARD_TEXT))
+}
+
+/// Durably writes an unreadable [`FIRST_FILE`] to `dir`, so that etcd fails there until the real WAL
+/// replaces it.
+///
+/// # Errors
+/// Fails if the directory or the file cannot be created.
+pub fn write_placeholder(disk: &dyn Disk, dir: &Path) -> std::io::Result<()> {
+    disk.create_dir_all(dir)?;
+    fs::replace(disk, &dir.join(FIRST_FILE), &unreadable_segment(PLACEHOLDER_TEXT))
+}
+
+/// Returns a segment whose only record holds `text` and a wrong checksum.
+fn unreadable_segment(text: &'static str) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let bad_crc = !crc32c::crc32c(GUARD_TEXT.as_bytes());
+    let bad_crc = !crc32c::crc32c(text.as_bytes());
     segment::append_frame(
         &mut bytes,
-        &Record { kind: Some(METADATA), crc: Some(bad_crc), data: Some(Bytes::from_static(GUARD_TEXT.as_bytes())) },
+        &Record { kind: Some(METADATA), crc: Some(bad_crc), data: Some(Bytes::from_static(text.as_bytes())) },
     );
-    fs::replace(disk, &path, &bytes)
+    bytes
 }

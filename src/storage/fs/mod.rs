@@ -6,6 +6,7 @@
 //! operating system. [`SimDisk`] is in memory and can simulate a power failure at any write. It
 //! also backs a server that has no data directory.
 
+mod anchored;
 pub mod compressed;
 mod direct_writer;
 pub mod encrypted;
@@ -23,6 +24,7 @@ use std::sync::Arc;
 
 use rustix::io::Errno;
 
+pub use anchored::AnchoredDisk;
 pub use read_only::ReadOnlyDisk;
 pub(crate) use real::RealLock;
 pub use real::{RealDisk, reject_pipe};

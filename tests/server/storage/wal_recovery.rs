@@ -12,6 +12,7 @@ use test_support::member::Member;
 
 use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
+use crate::helpers::grpc::put;
 
 const WATERMARK: &str = "member/state/wal-watermark";
 
@@ -148,6 +149,36 @@ async fn recover_replays_no_segment_of_another_member() {
     fs::remove_file(&segment).unwrap();
     let (is_done, report) = recover();
     assert!(is_done && report.contains("revision 2, 1 key"), "{report}");
+}
+
+#[tokio::test]
+async fn a_member_whose_directory_was_replaced_damages_neither_wal() {
+    let roots = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let mut other = start_member(roots[0].path()).await;
+    other.stop().await;
+    let mut member = start_member(roots[1].path()).await;
+    let aside = roots[1].path().join("aside");
+    fs::rename(&member.data, &aside).unwrap();
+    fs::rename(&other.data, &member.data).unwrap();
+    let unchanged = tree(&member.data);
+
+    // The member stops when it needs a segment that it has not created yet.
+    let mut kv = member.client().kv(0);
+    let mut acknowledged = 0;
+    while acknowledged < 40 && kv.put(put(&format!("large/{acknowledged}"), &"v".repeat(1 << 20))).await.is_ok() {
+        acknowledged += 1;
+    }
+    assert_eq!(tree(&member.data), unchanged);
+    let (code, log) = member.wait_for_exit().await;
+    assert!(code == Some(1) && log.contains("replaced while"), "{code:?}: {log}");
+
+    fs::rename(&member.data, &other.data).unwrap();
+    fs::rename(&aside, &member.data).unwrap();
+    member.restart();
+    member.ready().await;
+    for number in 0..acknowledged {
+        assert!(member.client().get(0, &format!("large/{number}")).await.unwrap().is_some(), "{number}");
+    }
 }
 
 #[tokio::test]
