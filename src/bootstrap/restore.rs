@@ -122,8 +122,12 @@ pub enum Error {
     /// The directory cannot be created.
     #[error(transparent)]
     DataDir(#[from] data_dir::Error),
-    /// Writing the directory failed midway.
-    #[error("cannot finish writing {} ({reason}): remove it before you try again", .dir.display())]
+    /// Writing the directory failed midway. The message does not advise a removal, because the cause
+    /// may be that an intact directory has replaced it.
+    #[error(
+        "cannot finish writing {} ({reason}): move it and the contents of any --wal-dir away before you try again",
+        .dir.display()
+    )]
     Incomplete {
         /// The directory.
         dir: PathBuf,
@@ -233,7 +237,7 @@ pub fn restore_simulated(disk: &Arc<dyn Disk>, config: &Config, file: &SnapshotR
     Ok(dir.finish_restore()?)
 }
 
-pub(super) fn incomplete(data_dir: &Path, reason: String) -> Error {
+pub(crate) fn incomplete(data_dir: &Path, reason: String) -> Error {
     Error::Incomplete { dir: data_dir.to_owned(), reason }
 }
 

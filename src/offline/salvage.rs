@@ -25,6 +25,9 @@ use crate::storage::fs::{Disk, RealDisk};
 use crate::storage::wal::salvage::{SalvageResult, find_foreign_segment, last_synced, salvage};
 use crate::storage::wal::{self, Wal};
 
+const FOREIGN_ADVICE: &str = "A replay could mix in another cluster's writes. Move every segment that was copied in \
+                              out of that directory. If in doubt, pass an empty directory as --from-wal-dir";
+
 /// Summary of the recovered and lost data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SalvageReport {
@@ -74,12 +77,7 @@ pub fn recover(config: &Config, source_dir: &Path, source_wal_dir: Option<&Path>
     // The other segments may be foreign too, and only the operator can know.
     let foreign = find_foreign_segment(&**dir.disk(), dir.wal_dir(), &recover::watermark_path(&dir));
     if let Some(segment) = foreign.map_err(|error| error.to_string())? {
-        return Err(format!(
-            "{} is not the file that this member wrote, so it may hold another cluster's writes. Move it and every \
-             other segment that was copied in out of that directory. If in doubt, pass an empty directory as \
-             --from-wal-dir",
-            segment.display()
-        ));
+        return Err(format!("{} is from another member or another time. {FOREIGN_ADVICE}", segment.display()));
     }
     let data_dir = config.data_dir.clone().unwrap_or_default();
     dir.release_wal_dir_for(&data_dir);
@@ -94,9 +92,7 @@ pub fn recover(config: &Config, source_dir: &Path, source_wal_dir: Option<&Path>
             });
         }
     };
-    write_data_dir(config, claim, &state).map_err(|reason| {
-        format!("cannot finish writing {} ({reason}): remove it before you try again", data_dir.display())
-    })?;
+    write_data_dir(config, claim, &state).map_err(|reason| restore::incomplete(&data_dir, reason).to_string())?;
     Ok(report)
 }
 
@@ -110,9 +106,18 @@ fn read_intact(config: &Config, dir: DataDir, data_dir: &Path) -> Result<(StateV
     let next_index = |applied_state: &AppliedState| applied_state.log_id.map_or(0, |id| id.index + 1);
     // Without a stored state, the WAL must start at the first entry.
     let (mut state, mut lost_records) = (loaded.unwrap_or_default(), Vec::new());
-    let SalvageResult { mut entries, undecryptable, last_index, corruption: mut wal_corruptions } =
-        salvage(&**dir.disk(), dir.wal_dir(), next_index(&state.applied_state), dir.cipher())
-            .map_err(|error| to_message(&error))?;
+    let SalvageResult {
+        mut entries,
+        undecryptable,
+        last_index,
+        corruption: mut wal_corruptions,
+        overlapping_segment,
+        ..
+    } = salvage(&**dir.disk(), dir.wal_dir(), next_index(&state.applied_state), dir.cipher())
+        .map_err(|error| to_message(&error))?;
+    if let Some(segment) = overlapping_segment {
+        return Err(format!("{} does not continue the segments before it. {FOREIGN_ADVICE}", segment.display()));
+    }
     let mut replay = |state: &mut LoadedState, mut losses: Option<&mut damaged_files::Losses>| {
         while let Some(entry) = entries.remove(&next_index(&state.applied_state)) {
             if let Some(losses) = &mut losses {

@@ -49,7 +49,7 @@ pub enum Error {
     /// A restore, export or migration into the directory has not finished.
     #[error(
         "{} is incomplete. If `kelson migrate` is populating it, complete the migration with --finish. If a restore \
-         or an export was interrupted, move the directory away and run that command again",
+         or an export was interrupted, move it and the contents of any --wal-dir away, and run that command again",
         .0.display()
     )]
     Restoring(PathBuf),

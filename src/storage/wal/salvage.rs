@@ -29,6 +29,11 @@ pub struct SalvageResult {
     pub last_index: Option<u64>,
     /// Descriptions of the unreadable regions within the WAL.
     pub corruption: Vec<String>,
+    /// The first segment that starts before the end of the earlier ones, although no record
+    /// truncates them. Such segments are almost certainly from different WALs.
+    pub overlapping_segment: Option<PathBuf>,
+    /// The index that the next entry has, according to the records read so far.
+    next_index: u64,
 }
 
 /// Reads all intact entries from index `from` on. Blocks.
@@ -129,6 +134,7 @@ impl SalvageResult {
                     self.truncate(record.index);
                 }
                 self.last_index = Some(record.index);
+                self.next_index = record.index.saturating_add(1);
                 if record.index >= from {
                     let decrypted = segment.decrypt(record).inspect_err(|_| {
                         self.undecryptable.insert(record.index);
@@ -142,6 +148,9 @@ impl SalvageResult {
             // The start index reveals truncations that were recorded in a missing segment.
             Kind::Start => {
                 if let Some(start) = StreamState::decode(record) {
+                    if start.next_index < self.next_index {
+                        self.overlapping_segment.get_or_insert_with(|| segment.path.clone());
+                    }
                     self.truncate(start.next_index);
                 }
             }
@@ -153,5 +162,6 @@ impl SalvageResult {
     fn truncate(&mut self, from: u64) {
         self.entries.split_off(&from);
         self.undecryptable.split_off(&from);
+        self.next_index = self.next_index.min(from);
     }
 }

@@ -144,11 +144,35 @@ async fn recover_replays_no_segment_of_another_member() {
     let target = roots[1].path().join("new");
     let recover = || run_offline_tool(&member, &["recover"], &["--data-dir".as_ref(), target.as_ref()]);
     let (is_done, report) = recover();
-    assert!(!is_done && report.contains("0000000001.log is not the file that this member wrote"), "{report}");
+    assert!(!is_done && report.contains("0000000001.log is from another member or another time"), "{report}");
     assert!(!target.exists());
     fs::remove_file(&segment).unwrap();
     let (is_done, report) = recover();
     assert!(is_done && report.contains("revision 2, 1 key"), "{report}");
+}
+
+#[tokio::test]
+async fn recover_replays_no_later_segment_that_overlaps_the_members_own() {
+    let roots = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let mut other = start_member(roots[0].path()).await;
+    fill_a_segment(&other).await;
+    other.stop().await;
+    let mut member = start_member(roots[1].path()).await;
+    for number in 0..50 {
+        member.client().put(&format!("own/{number}"), "own").await;
+    }
+    member.stop().await;
+    let segment = member.data.join("member/log/0000000002.log");
+    fs::copy(&wal_files(&other, "log")[1], &segment).unwrap();
+
+    let target = roots[1].path().join("new");
+    let recover = || run_offline_tool(&member, &["recover"], &["--data-dir".as_ref(), target.as_ref()]);
+    let (is_done, report) = recover();
+    assert!(!is_done && report.contains("0000000002.log does not continue the segments before it"), "{report}");
+    assert!(!target.exists());
+    fs::remove_file(&segment).unwrap();
+    let (is_done, report) = recover();
+    assert!(is_done && report.contains("revision 51, 50 keys"), "{report}");
 }
 
 #[tokio::test]

@@ -113,6 +113,12 @@ impl History {
     /// Opens the WAL and returns it with the index of the model state that it matches. The error
     /// describes the lost data.
     fn check(&self, disk: &SimDisk, options: &WalOptions) -> Result<(Wal, usize), String> {
+        // `kelson recover` must not take a member's own WAL for a mix of two.
+        if let Ok(salvage::SalvageResult { overlapping_segment: Some(segment), .. }) =
+            salvage::salvage(disk, dir(), u64::MAX, None)
+        {
+            return Err(format!("{} overlaps the segments before it", segment.display()));
+        }
         let (wal, recovered) = open_with(disk, options.clone()).map_err(|error| error.to_string())?;
         let actual = Model {
             first: recovered.first_index,
