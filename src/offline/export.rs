@@ -88,30 +88,37 @@ pub fn export(
         users: store.auth().load().users().count(),
     };
     let members = initial_members(config)?;
-    let _locks = claim(&*disk, data_dir, config.wal_dir.as_deref())?;
-    let disk = data_dir::anchor(disk, data_dir, config.wal_dir.as_deref()).map_err(|error| error.to_string())?;
+    let Claim { disk, locks: _locks } = claim(disk, data_dir, config.wal_dir.as_deref())?;
     let sizes = store.sizes();
     let disk = progress::wrap(disk, sizes.live_bytes + sizes.history_bytes, on_progress);
-    write_data_dir(&disk, config, data_dir, &store, applied, &members).map_err(|reason| {
-        format!("cannot finish writing {} ({reason}): remove it before you try again", data_dir.display())
-    })?;
+    write_data_dir(&disk, config, data_dir, &store, applied, &members)
+        .map_err(|reason| restore::incomplete(data_dir, reason).to_string())?;
     Ok(summary)
+}
+
+/// The locked directories of an export.
+struct Claim {
+    /// Refuses to change directories that have replaced the locked ones.
+    disk: Arc<dyn Disk>,
+    locks: Vec<Box<dyn Lock>>,
 }
 
 /// Locks `member/` and the WAL directory, as a restore and a start do, and checks that no other process
 /// has filled them while the source was being loaded.
-fn claim(disk: &dyn Disk, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Vec<Box<dyn Lock>>, String> {
+fn claim(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Claim, String> {
     let member = fs::parent_of(&data_dir.join(ETCD_WAL)).to_owned();
-    let mut locks = Vec::from_iter(create_and_lock(disk, &member)?);
-    restore::ensure_vacant(disk, "--data-dir", data_dir).map_err(|error| error.to_string())?;
-    let Some(wal_dir) = wal_dir else { return Ok(locks) };
+    let mut locks = Vec::from_iter(create_and_lock(&*disk, &member)?);
+    let disk = data_dir::anchor(disk, data_dir, None).map_err(|error| error.to_string())?;
+    restore::ensure_vacant(&*disk, "--data-dir", data_dir).map_err(|error| error.to_string())?;
+    let Some(wal_dir) = wal_dir else { return Ok(Claim { disk, locks }) };
     if !data_dir::is_same_dir(wal_dir, &member) {
-        locks.extend(create_and_lock(disk, wal_dir)?);
+        locks.extend(create_and_lock(&*disk, wal_dir)?);
     }
-    if !data_dir::is_wal_dir_unused(disk, data_dir, wal_dir).map_err(|error| error.to_string())? {
+    let disk = data_dir::anchor(disk, data_dir, Some(wal_dir)).map_err(|error| error.to_string())?;
+    if !data_dir::is_wal_dir_unused(&*disk, data_dir, wal_dir).map_err(|error| error.to_string())? {
         return Err(restore::Error::NotEmpty { flag: "--wal-dir", dir: wal_dir.to_owned() }.to_string());
     }
-    Ok(locks)
+    Ok(Claim { disk, locks })
 }
 
 /// Returns `None` if `dir` cannot be locked at all, as on some network file systems. A restore and a
@@ -228,7 +235,7 @@ mod tests {
         let _restore = RestoreClaim::begin(Arc::new(disk.clone()), data_dir).unwrap();
         for errno in [Errno::MFILE, Errno::NOMEM, Errno::IO, Errno::ACCESS, Errno::PERM] {
             disk.fail_locks(errno);
-            let error = claim(&disk, data_dir, None).err().expect("the export must stop");
+            let error = claim(Arc::new(disk.clone()), data_dir, None).err().expect("the export must stop");
             assert!(error.starts_with("cannot lock /data/member ("), "{error}");
         }
     }
@@ -238,7 +245,7 @@ mod tests {
         let sim = SimDisk::new();
         let data_dir = Path::new("/data");
         let wal = data_dir.join(ETCD_WAL);
-        let _locks = claim(&sim, data_dir, None).unwrap();
+        let _claim = claim(Arc::new(sim.clone()), data_dir, None).unwrap();
         let checks = Arc::new(AtomicUsize::new(0));
         let check_directory = {
             let (sim, wal, checks) = (sim.clone(), wal.clone(), checks.clone());
@@ -266,7 +273,8 @@ mod tests {
         for errno in [Errno::NOLCK, Errno::BADF, Errno::OPNOTSUPP, Errno::NOSYS] {
             let disk = SimDisk::new();
             disk.fail_locks(errno);
-            assert!(claim(&disk, Path::new("/data"), Some(Path::new("/wal"))).unwrap().is_empty());
+            let claimed = claim(Arc::new(disk.clone()), Path::new("/data"), Some(Path::new("/wal"))).unwrap();
+            assert!(claimed.locks.is_empty());
             assert!(RestoreClaim::begin(Arc::new(disk), Path::new("/data")).is_err());
         }
     }

@@ -240,6 +240,7 @@ impl DataDir {
         let paths = Paths::new(data_dir, wal_dir);
         check_paths(data_dir, wal_dir)?;
         locks.acquire_existing(&*disk, &paths)?;
+        let mut anchored_disk = anchor(disk.clone(), data_dir, wal_dir)?;
         let is_provisional = purpose == Purpose::Start && kind(&*disk, &paths.member.join(IMPORTING))?.is_some();
         if is_provisional {
             // Lock before the survey, so that etcd cannot change its files after the comparison.
@@ -253,6 +254,7 @@ impl DataDir {
             ensure_dir(&*disk, &paths.wal)?;
             // Another process may have created a member before these directories could be locked.
             locks.acquire_existing(&*disk, &paths)?;
+            anchored_disk = anchor(disk.clone(), data_dir, wal_dir)?;
             survey = Survey::scan(&*disk, &paths)?;
             is_new = survey.validate(purpose)?;
         }
@@ -262,7 +264,7 @@ impl DataDir {
         let has_unrecorded_etcd = survey.has_unrecorded_etcd();
         let deferred_keys = DeferredKeys::new(purpose == Purpose::Start && !is_new);
         let (write_gate, was_unstarted) = (Arc::default(), kind(&*disk, &paths.member.join(UNSTARTED))?.is_some());
-        let disk = if purpose.is_read_only() { disk } else { anchor(disk, data_dir, wal_dir)? };
+        let disk = if purpose.is_read_only() { disk } else { anchored_disk };
         let mut dir = Self {
             disk,
             paths,
@@ -521,11 +523,13 @@ impl DataDir {
     }
 }
 
-/// Confines the changes through `disk` to the directories that the caller has locked.
+/// Confines the changes through `disk` to the directories that the caller has locked. Call it before
+/// checking their contents, so that the check cannot be about a directory that was replaced since.
 pub(crate) fn anchor(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Arc<dyn Disk>, Error> {
     let paths = Paths::new(data_dir, wal_dir);
     let mut disk = AnchoredDisk::new(disk);
-    for (scope, dir) in [(&paths.root, &paths.member), (&paths.wal, &paths.wal)] {
+    // The WAL also depends on `member/`, because only the contents of a mount point can be replaced.
+    for (scope, dir) in [(&paths.root, &paths.member), (&paths.wal, &paths.member), (&paths.wal, &paths.wal)] {
         disk.anchor(scope, dir).map_err(io_error("open", dir))?;
     }
     Ok(Arc::new(disk))

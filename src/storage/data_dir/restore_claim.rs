@@ -49,6 +49,8 @@ impl RestoreClaim {
         ensure_dir(&*disk, &member)?;
         let mut locks = Locks::new(false);
         locks.acquire_existing(&*disk, &Paths::new(data_dir, None))?;
+        let unanchored_disk = disk.clone();
+        let disk = anchor(disk, data_dir, None)?;
         if !is_vacant(&*disk, data_dir)? {
             return Err(in_use(data_dir));
         }
@@ -57,8 +59,6 @@ impl RestoreClaim {
         let is_retry = !is_created && kind(&*disk, &outer_marker)?.or(kind(&*disk, &marker)?).is_some();
         ignore_not_writable(set_marker(&*disk, &outer_marker, true))?;
         set_marker(&*disk, &marker, true)?;
-        let unanchored_disk = disk.clone();
-        let disk = anchor(disk, data_dir, None)?;
         Ok(Self { disk, unanchored_disk, data_dir: data_dir.to_owned(), wal_dir: None, is_created, is_retry, locks })
     }
 
@@ -68,10 +68,11 @@ impl RestoreClaim {
         if let Some(wal_dir) = wal_dir {
             ensure_dir(&*self.disk, wal_dir)?;
             self.locks.acquire_existing(&*self.disk, &Paths::new(&self.data_dir, Some(wal_dir)))?;
-            if !is_wal_dir_unused(&*self.disk, &self.data_dir, wal_dir)? {
+            let disk = anchor(self.disk.clone(), &self.data_dir, Some(wal_dir))?;
+            if !is_wal_dir_unused(&*disk, &self.data_dir, wal_dir)? {
                 return Err(in_use(wal_dir));
             }
-            self.disk = anchor(self.disk.clone(), &self.data_dir, Some(wal_dir))?;
+            self.disk = disk;
             self.wal_dir = Some(wal_dir.to_owned());
         }
         DataDir::open_with_locks(Purpose::Restore, self.disk.clone(), &self.data_dir, wal_dir, self.locks.clone())
@@ -166,8 +167,9 @@ pub fn discard_interrupted_replay(disk: &Arc<dyn Disk>, data_dir: &Path, wal_dir
     }
     let mut locks = Locks::new(false);
     locks.acquire_existing(&**disk, &paths)?;
+    let disk = anchor(disk.clone(), data_dir, wal_dir)?;
     // The restore may have finished while this one waited for its locks.
-    if is_unfinished_replay(&**disk, &paths)? { remove_data(&**disk, &paths) } else { Ok(()) }
+    if is_unfinished_replay(&*disk, &paths)? { remove_data(&*disk, &paths) } else { Ok(()) }
 }
 
 fn is_unfinished_replay(disk: &dyn Disk, paths: &Paths) -> Result<bool, Error> {

@@ -497,3 +497,16 @@ fn failed_restore_leaves_a_directory_alone_that_replaced_its_own() {
     assert!(error.contains("was replaced while it was in use"), "{error}");
     assert!(files.iter().all(|file| file.exists()));
 }
+
+#[test]
+fn wal_dir_that_stays_in_place_is_left_alone_once_the_data_dir_is_replaced() {
+    let root = tempfile::tempdir().unwrap();
+    let [target, wal_dir] = ["data", "wal"].map(|name| root.path().join(name));
+    let mut claim = RestoreClaim::begin(Arc::new(fs::RealDisk), &target).unwrap();
+    let dir = claim.open(Some(&wal_dir)).unwrap();
+    std::fs::rename(&target, root.path().join("aside")).unwrap();
+    std::fs::create_dir_all(target.join("member")).unwrap();
+
+    let error = fs::replace(&**dir.disk(), &wal_dir.join("0000000002.log"), b"own").unwrap_err().to_string();
+    assert!(error.contains("was replaced while it was in use"), "{error}");
+}
