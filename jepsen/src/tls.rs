@@ -41,7 +41,7 @@ pub fn make(directory: &Path, members: &[Vec<IpAddr>]) -> anyhow::Result<(Vec<Fi
     params.distinguished_name.push(DnType::CommonName, "jepsen");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    let authority = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
+    let authority = CertifiedIssuer::self_signed(params, KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)?;
     let ca = directory.join(CA);
     std::fs::write(&ca, authority.pem())?;
     let issue = |name: &str, addresses: &[IpAddr]| -> anyhow::Result<Files> {
@@ -50,7 +50,7 @@ pub fn make(directory: &Path, members: &[Vec<IpAddr>]) -> anyhow::Result<(Vec<Fi
         params.distinguished_name.push(DnType::CommonName, name);
         // A member is also a TLS client of its peers.
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let (cert_file, key_file) = (directory.join(format!("{name}.crt")), directory.join(format!("{name}.key")));
         std::fs::write(&cert_file, params.signed_by(&key, &authority)?.pem())?;
         std::fs::write(&key_file, key.serialize_pem())?;

@@ -41,7 +41,7 @@ pub struct ClusterFaults {
 impl ClusterFaults {
     /// Counts a committed write. Returns true if its response must be lost.
     pub fn take_lost_response(&self) -> bool {
-        self.responses_to_lose.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |count| count.checked_sub(1)).is_ok()
+        self.responses_to_lose.try_update(Ordering::SeqCst, Ordering::SeqCst, |count| count.checked_sub(1)).is_ok()
     }
 
     /// Disconnects the watch streams, or lets them connect again.

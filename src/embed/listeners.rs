@@ -150,8 +150,8 @@ impl Server {
                 traffic: (!is_http_only).then_some(traffic),
                 conn_stats: self.services.conn_stats(),
                 // As in etcd, the ping policy is off if HTTP and gRPC share a TLS port.
-                ping_min_interval: Some(config.grpc_keepalive_min_time)
-                    .filter(|_| !is_http_only && (is_split || urls.iter().any(|url| !url.is_tls()))),
+                ping_min_interval: (!is_http_only && (is_split || urls.iter().any(|url| !url.is_tls())))
+                    .then_some(config.grpc_keepalive_min_time),
                 tls: urls.iter().find_map(|url| tls_for(url, &transports.client)),
                 allows_plaintext: urls.iter().any(|url| !url.is_tls()),
                 ..self.base_options(config, &self.conn_limits.clients)

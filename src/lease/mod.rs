@@ -12,7 +12,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::base::blocking::drop_later;
 use crate::base::clock::Clock;
@@ -27,7 +27,8 @@ mod wheel;
 const TICK: Duration = Duration::from_millis(250);
 /// Delay before a revocation with an unknown outcome is proposed again.
 const REVOKE_RETRY_INTERVAL: Duration = Duration::from_secs(3);
-/// Maximum number of leases processed per lock acquisition.
+/// Maximum number of leases processed per lock acquisition. A full batch ends with a fair unlock,
+/// so that the next batch does not overtake the waiters.
 const LEASES_PER_LOCK: usize = 1024;
 
 /// This member is not the leader, so it has no lease deadlines.
@@ -140,7 +141,8 @@ impl Lessor {
         let next_id =
             leases.last().filter(|_| leases.len() == LEASES_PER_LOCK).and_then(|(last, _)| last.checked_add(1));
         timers.backfill = next_id.map(|next_id| Backfill { read_leases, next_id, start_time });
-        timers.backfill.is_some()
+        MutexGuard::unlock_fair(timers);
+        next_id.is_some()
     }
 
     /// Drops all timers because this member is no longer the leader.
@@ -209,6 +211,7 @@ impl Lessor {
             let mut timers = self.timers.lock();
             let mut deadline = |id| timers.get_or_start(id, now).map_or(Duration::MAX, |lease| lease.deadline());
             deadlines.extend(ids.iter().map(|id| (deadline(*id), *id)));
+            MutexGuard::unlock_fair(timers);
         }
         deadlines.sort_unstable();
         ids.iter_mut().zip(deadlines).for_each(|(slot, (_, id))| *slot = id);
@@ -235,6 +238,7 @@ impl Lessor {
             };
             lease.position = wheel.insert(id, tick_after(next_check));
         }
+        MutexGuard::unlock_fair(timers);
         Some(expired)
     }
 }

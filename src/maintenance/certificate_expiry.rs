@@ -44,7 +44,7 @@ impl ExpiryMonitor {
     /// Follows the files and the clock until the task is dropped.
     pub async fn run(mut self) -> Infallible {
         if self.checked.is_empty() {
-            return std::future::pending().await;
+            std::future::pending::<()>().await;
         }
         loop {
             tokio::time::sleep(INTERVAL).await;

@@ -20,7 +20,7 @@ pub struct HeaderTimer {
     timeout: Duration,
     /// Set whenever bytes arrive.
     has_input: Arc<AtomicBool>,
-    /// True for the first request, which has already started when the protocol is detected.
+    /// True for the first request, whose timeout also covers the wait for its first byte.
     is_first: AtomicBool,
 }
 

@@ -1,6 +1,7 @@
 //! Applies committed commands, which is the only way the state changes. Applying is deterministic
 //! and total: every command yields a result, and the same one on every member. Called by `raft`.
 
+use parking_lot::RwLockWriteGuard;
 use pb::AlarmType;
 
 use super::auth::{self, Change, Login};
@@ -209,7 +210,10 @@ impl Store {
         };
         let WriteOutcome { batch: events, moves, has_leased_bulk, operations, .. } = outcome;
         for moves in moves.chunks(LEASE_MOVES_PER_LOCK) {
-            self.leases.write().apply_moves(moves);
+            let mut leases = self.leases.write();
+            leases.apply_moves(moves);
+            // Otherwise the next chunk would overtake the readers.
+            RwLockWriteGuard::unlock_fair(leases);
         }
         if let Some(batch) = events.as_ref().filter(|_| has_leased_bulk) {
             self.detach_bulk_deletes(batch);

@@ -332,7 +332,7 @@ impl DiskSpace {
         for _ in 0..STALL_MAX.as_millis() / POLL_INTERVAL.as_millis() {
             if bytes == 0
                 || self.is_full()
-                || self.writable_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
+                || self.writable_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
             {
                 return;
             }

@@ -54,7 +54,7 @@ impl WriteBudget {
             return None;
         }
         let admit = |admitted: u64| (admitted < limit).then_some(admitted + bytes);
-        self.admitted_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, admit).ok()?;
+        self.admitted_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, admit).ok()?;
         Some(WritePermit { budget: self, bytes })
     }
 

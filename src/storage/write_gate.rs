@@ -9,14 +9,14 @@
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::{RwLock, RwLockReadGuard};
+use parking_lot::{RecursiveRwLock, RecursiveRwLockReadGuard};
 
 /// Guards writes to one member's files.
 #[derive(Debug, Default)]
 pub struct WriteGate {
     is_closed: AtomicBool,
     // Each writer holds a shared lock. `close` takes the exclusive lock to wait for them.
-    writers: RwLock<()>,
+    writers: RecursiveRwLock<()>,
 }
 
 impl WriteGate {
@@ -24,10 +24,10 @@ impl WriteGate {
     ///
     /// # Errors
     /// Returns [`io::ErrorKind::Interrupted`] if the member has stopped.
-    pub fn enter(&self) -> io::Result<RwLockReadGuard<'_, ()>> {
+    pub fn enter(&self) -> io::Result<RecursiveRwLockReadGuard<'_, ()>> {
         // Do not queue behind `close`, which may be waiting for a guard that this thread already
         // holds.
-        let guard = self.writers.read_recursive();
+        let guard = self.writers.read();
         match self.is_closed.load(Ordering::Acquire) {
             true => Err(io::Error::new(io::ErrorKind::Interrupted, "the member has stopped")),
             false => Ok(guard),

@@ -43,6 +43,7 @@ pub use dialer::Dialer;
 pub use identity::{ClientIdentity, Encrypted, leaf_common_name};
 pub use inventory::{Inventory, configured_certificates};
 pub use peer_only::peer_trust_excludes_clients;
+pub(crate) use provider::default_provider;
 pub use provider::provider;
 pub use sniff::SniffedStream;
 pub use tokio_rustls::server::TlsStream;

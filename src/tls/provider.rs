@@ -5,16 +5,29 @@ use std::sync::Arc;
 
 use rustls::SupportedProtocolVersion;
 use rustls::crypto::CryptoProvider;
+use rustls::crypto::aws_lc_rs::{self, kx_group};
 
 use super::Error;
 use crate::config::{Config, TlsVersion};
 
+/// Returns the provider with all cipher suites.
+pub(crate) fn default_provider() -> CryptoProvider {
+    // rustls would put P-384 second, and generate a key for it in every outgoing handshake. The key
+    // for X25519 is part of the first hybrid. Go also offers the last, for clients without X25519.
+    let kx_groups = vec![
+        kx_group::X25519MLKEM768,
+        kx_group::X25519,
+        kx_group::SECP256R1,
+        kx_group::SECP384R1,
+        kx_group::SECP256R1MLKEM768,
+    ];
+    CryptoProvider { kx_groups, ..aws_lc_rs::default_provider() }
+}
+
 /// Returns the crypto provider. TLS 1.3 suites are always enabled, as in etcd, because Go does not
 /// make them configurable.
 pub fn provider(config: &Config) -> Arc<CryptoProvider> {
-    let mut provider = rustls::crypto::aws_lc_rs::default_provider();
-    // The default has X25519MLKEM768 first. Go also offers this hybrid, for clients without X25519.
-    provider.kx_groups.push(rustls::crypto::aws_lc_rs::kx_group::SECP256R1MLKEM768);
+    let mut provider = default_provider();
     if !config.cipher_suites.is_empty() {
         let is_enabled = |name: &str| config.cipher_suites.contains(&name);
         provider

@@ -382,6 +382,8 @@ impl Hub {
                     registry.groups.remove(group_key);
                 }
             }
+            // Otherwise the next batch would overtake `publish`.
+            MutexGuard::unlock_fair(registry);
         }
     }
 

@@ -100,7 +100,7 @@ impl Target for TlsFiles {
             cert_file: Some(path("cert")),
             key_file: Some(path("key")),
             trusted_ca_file: Some(path("ca")),
-            crl_file: Some(path("crl")).filter(|_| !files[3].is_empty()),
+            crl_file: (!files[3].is_empty()).then(|| path("crl")),
             client_cert_auth: true,
             ..TlsConfig::default()
         };

@@ -6,15 +6,15 @@ use std::ffi::{OsStr, OsString};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use fuser::{
-    Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, KernelConfig, LockOwner,
-    OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen,
-    ReplyStatfs, ReplyWrite, Request, TimeOrNow, WriteFlags,
+    Errno, FallocateFlags, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, InitFlags,
+    KernelConfig, LockOwner, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
+    ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, SecurityContext, SetAttr, WriteFlags,
 };
 use parking_lot::Mutex;
-use rustix::fs::{FallocateFlags, OFlags};
+use rustix::fs::OFlags;
 use rustix::io::Errno as Code;
 
 use super::Shared;
@@ -53,9 +53,9 @@ impl Fuse {
         act(&mut self.shared.disk.lock()).map_err(|code| Errno::from_i32(code.raw_os_error()))
     }
 
-    fn make(&self, parent: INodeNo, name: &OsStr, kind: Kind, mode: u32, target: Option<&Path>, reply: ReplyEntry) {
+    fn make(&self, parent: INodeNo, name: &OsStr, kind: Kind, mode: u16, target: Option<&Path>, reply: ReplyEntry) {
         let made = self.with(|disk| {
-            let ino = disk.make(parent.0, name, kind, mode as u16, target)?;
+            let ino = disk.make(parent.0, name, kind, mode, target)?;
             disk.attributes(ino)
         });
         match made {
@@ -109,6 +109,8 @@ fn done(result: Result<(), Errno>, reply: ReplyEmpty) {
 
 impl Filesystem for Fuse {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
+        // The parts of a direct write must arrive in order, and from the thread that then syncs them.
+        config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO);
         config
             .set_max_write(WRITE_BYTES_MAX)
             .map_err(|max| std::io::Error::other(format!("FUSE limits writes to {max} bytes")))?;
@@ -133,30 +135,14 @@ impl Filesystem for Fuse {
         }
     }
 
-    fn setattr(
-        &self,
-        _: &Request,
-        ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        _: Option<TimeOrNow>,
-        _: Option<TimeOrNow>,
-        _: Option<SystemTime>,
-        _: Option<FileHandle>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<fuser::BsdFileFlags>,
-        reply: ReplyAttr,
-    ) {
+    fn setattr(&self, _: &Request, ino: INodeNo, changes: SetAttr, _: Option<FileHandle>, _: bool, reply: ReplyAttr) {
+        let SetAttr { mode, uid, gid, size, .. } = changes;
         let changed = self.with(|disk| {
             if let Some(size) = size {
                 disk.set_size(ino.0, size)?;
             }
             if mode.is_some() || uid.is_some() || gid.is_some() {
-                disk.set_mode(ino.0, mode.map(|mode| mode as u16), uid, gid)?;
+                disk.set_mode(ino.0, mode.map(|mode| mode.bits()), uid, gid)?;
             }
             disk.attributes(ino.0)
         });
@@ -173,20 +159,49 @@ impl Filesystem for Fuse {
         }
     }
 
-    fn mknod(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, _: u32, _: u32, reply: ReplyEntry) {
-        const TYPE_BITS: u32 = 0o170_000;
-        const REGULAR: u32 = 0o100_000;
-        match mode & TYPE_BITS {
-            0 | REGULAR => self.make(parent, name, Kind::File, mode, None, reply),
+    fn mknod(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        kind: FileType,
+        mode: Mode,
+        _: Mode,
+        _: u32,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
+        match kind {
+            FileType::RegularFile => self.make(parent, name, Kind::File, mode.bits(), None, reply),
             _ => reply.error(Errno::EPERM),
         }
     }
 
-    fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, _: u32, reply: ReplyEntry) {
-        self.make(parent, name, Kind::Directory, mode, None, reply);
+    fn mkdir(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: Mode,
+        _: Mode,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
+        self.make(parent, name, Kind::Directory, mode.bits(), None, reply);
     }
 
-    fn symlink(&self, _: &Request, parent: INodeNo, name: &OsStr, target: &Path, reply: ReplyEntry) {
+    fn symlink(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         self.make(parent, name, Kind::Symlink, 0o777, Some(target), reply);
     }
 
@@ -206,6 +221,7 @@ impl Filesystem for Fuse {
         newparent: INodeNo,
         newname: &OsStr,
         flags: RenameFlags,
+        _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         if !(flags & !RenameFlags::RENAME_NOREPLACE).is_empty() {
@@ -226,16 +242,28 @@ impl Filesystem for Fuse {
         }
     }
 
-    fn open(&self, _: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _: &Request, ino: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         match self.with(|disk| disk.opened(ino.0)) {
             Ok(()) => reply.opened(self.handle(), FopenFlags::FOPEN_KEEP_CACHE),
             Err(error) => reply.error(error),
         }
     }
 
-    fn create(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, _: u32, _: i32, reply: ReplyCreate) {
+    fn create(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: Mode,
+        _: Mode,
+        _: OpenFlags,
+        _: bool,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyCreate,
+    ) {
         let made = self.with(|disk| {
-            let ino = disk.make(parent.0, name, Kind::File, mode as u16, None)?;
+            let ino = disk.make(parent.0, name, Kind::File, mode.bits(), None)?;
             disk.opened(ino)?;
             disk.attributes(ino)
         });
@@ -363,13 +391,13 @@ impl Filesystem for Fuse {
         _: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
-        let mode = FallocateFlags::from_bits_retain(mode as u32);
-        let keep = mode.contains(FallocateFlags::KEEP_SIZE);
-        let result =
-            self.with(|disk: &mut Disk| allocate(disk, ino.0, offset, length, mode - FallocateFlags::KEEP_SIZE, keep));
+        let keep = mode.contains(FallocateFlags::FALLOC_FL_KEEP_SIZE);
+        let result = self.with(|disk: &mut Disk| {
+            allocate(disk, ino.0, offset, length, mode - FallocateFlags::FALLOC_FL_KEEP_SIZE, keep)
+        });
         done(result, reply);
     }
 }
@@ -377,9 +405,9 @@ impl Filesystem for Fuse {
 fn allocate(disk: &mut Disk, ino: Ino, offset: u64, length: u64, mode: FallocateFlags, keep: bool) -> Result<(), Code> {
     if mode.is_empty() {
         disk.allocate(ino, offset, length, keep)
-    } else if mode == FallocateFlags::PUNCH_HOLE {
+    } else if mode == FallocateFlags::FALLOC_FL_PUNCH_HOLE {
         disk.zero_range(ino, offset, length)
-    } else if mode == FallocateFlags::ZERO_RANGE {
+    } else if mode == FallocateFlags::FALLOC_FL_ZERO_RANGE {
         disk.allocate(ino, offset, length, keep)?;
         disk.zero_range(ino, offset, length)
     } else {

@@ -18,9 +18,10 @@ mod model;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use fuser::{BackgroundSession, Config, MountOption};
+use fuser::{Config, MountOption, Session};
 use rustix::mount::UnmountFlags;
 
 pub use content::{PAGE, SECTOR};
@@ -54,8 +55,8 @@ struct Shared {
 pub struct ChaosFs {
     shared: Arc<Shared>,
     mountpoint: PathBuf,
-    session: Option<BackgroundSession>,
-    timer: Option<std::thread::JoinHandle<()>>,
+    session: Option<JoinHandle<io::Result<()>>>,
+    timer: Option<JoinHandle<()>>,
 }
 
 impl ChaosFs {
@@ -157,7 +158,9 @@ impl ChaosFs {
             MountOption::DefaultPermissions,
             MountOption::NoAtime,
         ];
-        self.session = Some(fuser::spawn_mount(Fuse::new(self.shared.clone()), &self.mountpoint, &config)?);
+        let session = Session::new(Fuse::new(self.shared.clone()), &self.mountpoint, &config)?;
+        // fuser's own background session cannot be polled for its end.
+        self.session = Some(std::thread::Builder::new().name("chaosfs".into()).spawn(move || session.run())?);
         Ok(())
     }
 
@@ -166,14 +169,13 @@ impl ChaosFs {
         let started = Instant::now();
         rustix::mount::unmount(&self.mountpoint, UnmountFlags::DETACH)?;
         // The session ends when the last open file is closed; the kernel may take a moment after a kill.
-        while !session.guard.is_finished() {
+        while !session.is_finished() {
             if started.elapsed() > UNMOUNT_MAX {
                 return Err(io::Error::other(format!("{} is still in use", self.mountpoint.display())));
             }
             std::thread::sleep(Duration::from_millis(1));
         }
-        // Already unmounted, so this only joins the session thread.
-        match session.join() {
+        match session.join().map_err(|_| io::Error::other("the FUSE session panicked"))? {
             // The kernel returns ECONNABORTED instead of ENODEV if the unmount races with a read
             // that has just dequeued a request.
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => Ok(()),

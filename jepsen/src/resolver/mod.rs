@@ -36,6 +36,7 @@ impl Resolver {
         let source = resolver.path("preload.c");
         std::fs::write(&source, include_str!("preload.c"))?;
         let output = Command::new("cc")
+            .arg("-std=gnu23")
             .args(["-shared", "-fPIC", &format!("-DSUFFIX={SUFFIX:?}"), "-o", &resolver.library(), &source, "-ldl"])
             .output()
             .map_err(|error| io::Error::new(error.kind(), format!("cc: {error}")))?;

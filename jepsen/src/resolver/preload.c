@@ -26,8 +26,8 @@ static void count_slow_lookup(void) {
 }
 
 int getaddrinfo(const char *name, const char *service, const struct addrinfo *hints, struct addrinfo **result) {
-    __typeof__(&getaddrinfo) next = dlsym(RTLD_NEXT, "getaddrinfo");
-    const char *suffix = name ? strstr(name, SUFFIX) : NULL;
+    typeof(&getaddrinfo) next = dlsym(RTLD_NEXT, "getaddrinfo");
+    const char *suffix = name ? strstr(name, SUFFIX) : nullptr;
     if (!suffix) return next(name, service, hints, result);
 
     if (delay_ms() > 0) count_slow_lookup();

@@ -212,7 +212,7 @@ impl RawConnection {
     }
 
     fn take_settings(&mut self, payload: &[u8]) {
-        let window = payload.chunks_exact(6).rfind(|setting| setting[..2] == INITIAL_WINDOW.to_be_bytes());
+        let window = payload.as_chunks::<6>().0.iter().rfind(|setting| setting[..2] == INITIAL_WINDOW.to_be_bytes());
         if let Some(window) = window {
             self.stream_send_window = number(&window[2..]);
         }

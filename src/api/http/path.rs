@@ -21,7 +21,7 @@ pub fn decode_unreserved<B>(mut request: Request<B>) -> Request<B> {
 /// Returns the redirect target if the path is not canonical.
 pub fn redirect_location(uri: &Uri) -> Option<HeaderValue> {
     let clean = clean(uri.path())?;
-    HeaderValue::try_from(with_query(clean, uri)).ok()
+    HeaderValue::try_from(with_query(clean, uri).into_bytes()).ok()
 }
 
 fn with_path(uri: &Uri, path: String) -> Option<Uri> {
@@ -94,6 +94,7 @@ mod tests {
             ("//", Some("/")),
             ("/../..", Some("/")),
             ("//\\host/", Some("/%5Chost/")),
+            ("//ä?ö", Some("/ä?ö")),
             ("/", None),
             ("/v3/kv/", None),
             ("/.well-known", None),
@@ -101,7 +102,7 @@ mod tests {
             ("*", None),
         ] {
             let location = redirect_location(&input.parse().unwrap());
-            assert_eq!(location.as_ref().map(|location| location.to_str().unwrap()), expected, "{input}");
+            assert_eq!(location.as_ref().map(HeaderValue::as_bytes), expected.map(str::as_bytes), "{input}");
         }
     }
 

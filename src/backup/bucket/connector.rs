@@ -58,7 +58,7 @@ impl Connector {
     /// # Errors
     /// Names the CA or proxy variable that is invalid.
     pub fn new(env: &Environment, prefix: &str, trust: &BucketTrust) -> Result<Self, String> {
-        let tls = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
+        let tls = ClientConfig::builder_with_provider(Arc::new(crate::tls::default_provider()))
             .with_safe_default_protocol_versions()
             .map_err(|error| describe(&error))?
             .with_root_certificates(roots(env, trust)?)

@@ -101,7 +101,7 @@ impl HttpService for ListingFilter {
 
 /// Returns true if `page` has a complete root element of a listing. Its name varies among S3 servers.
 fn is_complete_listing(page: &str) -> bool {
-    let is_root = |name: &[u8]| name.starts_with(b"List") || name == b"EnumerationResults";
+    let is_root = |name: &str| name.starts_with("List") || name == "EnumerationResults";
     let mut reader = quick_xml::Reader::from_str(page);
     loop {
         match reader.read_event() {
@@ -129,7 +129,7 @@ fn filter(page: &str) -> Result<String, HttpError> {
             Event::Eof => return Ok(kept),
             // The first two are S3's and Google's elements, the others Azure's.
             Event::Start(tag)
-                if matches!(tag.local_name().as_ref(), b"Contents" | b"CommonPrefixes" | b"Blob" | b"BlobPrefix") =>
+                if matches!(tag.local_name().as_ref(), "Contents" | "CommonPrefixes" | "Blob" | "BlobPrefix") =>
             {
                 reader.read_to_end(tag.name()).map_err(permanent)?;
                 true

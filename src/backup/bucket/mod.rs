@@ -169,7 +169,9 @@ impl Bucket {
 
 impl BackupStore for Bucket {
     fn list(&self) -> io::Result<Vec<ObjectInfo>> {
+        // A missing bucket is a wrong location, and says nothing about the objects.
         self.block_on("", self.prefix.list(&*self.store))
+            .map_err(|error| if error.kind() == io::ErrorKind::NotFound { io::Error::other(error) } else { error })
     }
 
     fn exists(&self, name: &str) -> io::Result<bool> {

@@ -49,7 +49,7 @@ impl Prefix {
         if self.typed == self.encoded {
             return typed;
         }
-        // The error of a listing does not expose its status.
+        // The error of a listing does not expose this status.
         let is_denied = |error: &object_store::Error| describe(error).contains("403 Forbidden");
         let is_typed_denied = typed.as_ref().is_err_and(is_denied);
         let mut items = if is_typed_denied { Vec::new() } else { typed? };

@@ -57,6 +57,8 @@ pub fn build(scheme: &str, url: &str, mut env: Environment) -> Result<(Arc<dyn S
                 .settings("GOOGLE_")
                 .fold(GoogleCloudStorageBuilder::new(), |builder, (key, value)| builder.with_config(key, value));
             let builder = builder.with_url(url).with_client_options(options).with_retry(retry);
+            // Emulators and proxies may lack the batch endpoint.
+            let builder = builder.with_disable_bulk_delete(true);
             Ok((Arc::new(builder.with_http_connector(connector).build().map_err(failed)?), identity))
         }
         "az" | "abfs" | "abfss" => {

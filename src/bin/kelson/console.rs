@@ -3,12 +3,21 @@
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-/// Prints a line to stderr, without needing the logger, and returns a failure exit code.
+/// Prints a line to stderr, without needing the logger.
+pub fn print_stderr(text: &str) {
+    // There is nowhere to report that stderr is not writable.
+    drop(writeln!(io::stderr(), "{text}"));
+}
+
+/// Prints a line to stderr, and returns a failure exit code.
 pub fn print_error(text: &str) -> ExitCode {
-    // If stderr is not writable, only the exit code can report the failure.
-    match writeln!(io::stderr(), "{text}") {
-        Ok(()) | Err(_) => ExitCode::FAILURE,
-    }
+    print_stderr(text);
+    ExitCode::FAILURE
+}
+
+/// Prints the output of a command that exits with a failure whether or not stdout is writable.
+pub fn print_before_failure(text: &str) {
+    drop(write_stdout(text));
 }
 
 /// Prints a command's output and returns its exit code.

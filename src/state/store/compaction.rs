@@ -6,6 +6,8 @@
 //! marks between two slices. A deleted key therefore cannot return at a restart, whichever of its
 //! files are rewritten first.
 
+use parking_lot::{MutexGuard, RwLockWriteGuard};
+
 use super::Store;
 use crate::base::member_scope;
 use crate::state::mvcc::compaction_cursor::CompactionPass;
@@ -65,9 +67,10 @@ impl Store {
             }
         }
         let (generation, records, flushed) = (data.generation, data.records.clone(), data.flushed.clone());
-        drop(data);
+        // Hand the locks to their waiters, because the next slice would usually get them first.
+        RwLockWriteGuard::unlock_fair(data);
         let (completed_revision, is_pass_finished) = (cursor.completed_revision, cursor.current.is_none());
-        drop(cursor);
+        MutexGuard::unlock_fair(cursor);
         // Count and free the garbage outside the locks.
         let done = is_pass_finished && completed_revision >= target;
         drop(pruned_log);

@@ -106,6 +106,8 @@ impl Store {
 
     fn hash(&self, scan: &Scan, range: HashRange) -> Option<HashKv> {
         let _hashing = self.scans.hashing.lock();
-        Some(range.hash(self)).filter(|_| scan.is_valid(self))
+        let hash = range.hash(self);
+        // Check afterwards, because the scan may become invalid while the hash is computed.
+        scan.is_valid(self).then_some(hash)
     }
 }

@@ -15,6 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::kelson_with_env;
 use crate::helpers::KELSON;
+use crate::helpers::clients::Connect;
 
 type Variables = Vec<(&'static str, String)>;
 
@@ -69,6 +70,28 @@ async fn foreign_objects_do_not_stop_backups_or_restores() {
     }
 }
 
+/// The mock has neither S3's nor Google's endpoint for bulk deletes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backups_expire_without_bulk_deletes() {
+    for url in ["s3://b", "gs://b"] {
+        let store = BucketServer::start(1);
+        let scratch = tempfile::tempdir().unwrap();
+        let flags = [&format!("--backup-url={url}"), "--backup-interval=1s", "--backup-retention=1s"];
+        let mut member = Member::new(KELSON, scratch.path(), "m").with_flags(&flags);
+        member.environment = s3(&store.url, &[("GOOGLE_BASE_URL", &store.url), ("GOOGLE_BEARER_TOKEN", "token")]);
+        member.start(&initial_cluster([&member]), "new");
+        member.ready().await;
+        until("a base backup", async || member.log().contains("backup written")).await;
+        let first = store.paths().into_iter().find(|path| path.contains("/base-")).unwrap();
+        until("the first base backup to expire", async || {
+            member.client().put("key", "value").await;
+            !store.paths().contains(&first)
+        })
+        .await;
+        member.stop().await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn redirected_requests_keep_their_body_and_are_signed_again() {
     let (first, second) = (BucketServer::start(1), BucketServer::start(1));
@@ -111,7 +134,13 @@ async fn a_private_ca_is_trusted_directly_and_through_a_tunnel() {
     let leaf = authority.issue("store", &["127.0.0.1"]);
     let chain = vec![CertificateDer::from_pem_slice(leaf.cert.as_bytes()).unwrap()];
     let key = PrivateKeyDer::from_pem_slice(leaf.key.as_bytes()).unwrap();
-    let config = rustls::ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap();
+    let builder = rustls::ServerConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into());
+    let config = builder
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_single_cert(chain, key)
+        .unwrap();
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
     let address = listen(move |socket| {
         let (client, server) = (acceptor.accept(socket), TcpStream::connect(store.url.replace("http://", "")));

@@ -29,7 +29,10 @@ impl Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         change(&mut params);
-        Self(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
+        Self(
+            CertifiedIssuer::self_signed(params, KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+                .unwrap(),
+        )
     }
 
     pub fn pem(&self) -> String {
@@ -46,7 +49,7 @@ impl Authority {
         let alternatives: Vec<_> = alternatives.iter().map(ToString::to_string).collect();
         let mut params = CertificateParams::new(alternatives).unwrap();
         params.distinguished_name.push(DnType::CommonName, name);
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         // The leading byte keeps the high bit clear, because a serial number must be positive.
         let serial = SerialNumber::from_slice(&[&[1], &key.public_key_raw()[1..9]].concat());
         params.serial_number = Some(serial.clone());

@@ -21,6 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// Identifies the provider of a handshake: ring has no post-quantum key exchange.
 const EXPECTED_GROUP: NamedGroup = if cfg!(feature = "ring") { NamedGroup::X25519 } else { NamedGroup::X25519MLKEM768 };
 
+#[expect(deprecated, reason = "hosts that use the default provider must keep working")]
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
     match std::env::args().nth(1).as_deref() {

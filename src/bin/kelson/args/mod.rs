@@ -20,7 +20,7 @@ use std::io::{self, IsTerminal, Write};
 use std::pin::Pin;
 use std::process::ExitCode;
 
-use crate::console::print_error;
+pub use crate::console::print_stderr;
 use crate::process::startup::is_invoked_as;
 
 pub use flag::{Flag, Kind, duration, int, interval, list, option, switch, text, uint};
@@ -166,7 +166,7 @@ fn report(outcome: Result<(), ExitError>, label: &str) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(ExitError { code, text }) => {
             if let Some(text) = text {
-                print_error(&format!("{label}: {text}"));
+                print_stderr(&format!("{label}: {text}"));
             }
             ExitCode::from(code)
         }
@@ -218,9 +218,4 @@ pub fn print_progress(text: &str) {
     let mut out = io::stderr().lock();
     // Progress output is best effort.
     drop(out.write_all(text.as_bytes()).and_then(|()| out.flush()));
-}
-
-/// Writes a line to standard error.
-pub fn print_stderr(text: &str) {
-    print_error(text);
 }

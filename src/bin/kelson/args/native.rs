@@ -11,7 +11,7 @@ use kelson::internal::storage::encryption::piped_keys;
 
 use super::help::full_name;
 use super::{Command, Flag, Kind, Matches, exit, resolve};
-use crate::console::{print, print_error};
+use crate::console::{print, print_before_failure, print_error, print_stderr};
 
 /// The parent of kelson's own commands.
 pub const ROOT: Command = Command { name: "kelson", usage_exit_code: exit::USAGE, ..Command::EMPTY };
@@ -80,7 +80,7 @@ pub fn run(path: &[&'static Command], args: Vec<OsString>) -> ExitCode {
         Err(CommandError::Usage(reason)) => usage_error(path, &reason),
         Err(CommandError::Failed(reason)) => failure(&reason),
         Err(CommandError::Findings(report)) => {
-            print(&report);
+            print_before_failure(&report);
             ExitCode::FAILURE
         }
     }
@@ -143,7 +143,7 @@ pub fn failure(reason: &str) -> ExitCode {
 
 /// Reports an invalid command line and returns the command's exit code for it.
 pub fn usage_error(path: &[&'static Command], reason: &str) -> ExitCode {
-    failure(&format!("{reason}\nsee: {} --help", full_name(path)));
+    print_stderr(&format!("error: {reason}\nsee: {} --help", full_name(path)));
     ExitCode::from(path[path.len() - 1].usage_exit_code)
 }
 

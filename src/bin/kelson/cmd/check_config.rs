@@ -15,7 +15,7 @@ use serde_json::json;
 
 use crate::args::{Command, exit, native, switch};
 use crate::common::{WRITE_OUT, is_json, json_line, report_config_error};
-use crate::console::print;
+use crate::console::{print, print_before_failure};
 
 /// The `check-config` command.
 pub const COMMAND: Command = Command {
@@ -41,7 +41,7 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
     };
     let print_json_error = |error: &str| {
         if is_json {
-            print(&json_line(&json!({ "valid": false, "error": error })));
+            print_before_failure(&json_line(&json!({ "valid": false, "error": error })));
         }
     };
     let (mut config, mut warnings, given) = match Config::from_args(args, std::env::vars_os()) {
@@ -77,7 +77,7 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
                 && !is_json
                 && let Ok(settings) = format_settings(&config, &given)
             {
-                print(&settings);
+                print_before_failure(&settings);
             }
             print_json_error(&error);
             native::failure(&error)

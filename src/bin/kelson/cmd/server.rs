@@ -12,7 +12,7 @@ use kelson::config::{self, Parsed};
 use kelson::internal::base::{log_backlog, os};
 use kelson::internal::raft::transport::REMOVED;
 
-use crate::console::{print, print_error};
+use crate::console::{print, print_error, print_stderr};
 use crate::process::notify::notify_service_manager;
 use crate::process::startup::{block_on, init_log};
 use crate::process::{memory_tuning, signals, sled_workaround};
@@ -144,7 +144,7 @@ fn log_production_warnings(config: &Config) {
 fn report_config_error(error: &config::Error) -> ExitCode {
     match error {
         config::Error::Usage(text) => {
-            print_error(&format!("{text}; see kelson --help"));
+            print_stderr(&format!("{text}; see kelson --help"));
             ExitCode::from(error.exit_code())
         }
         config::Error::Invalid(text) => match init_log(&Config::default().log) {

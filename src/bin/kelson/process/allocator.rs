@@ -7,7 +7,6 @@ use std::alloc::{GlobalAlloc, Layout};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use kelson::internal::base::os;
-use libmimalloc_sys::{mi_malloc, mi_zalloc};
 use mimalloc::MiMalloc;
 
 /// One in this many small blocks is counted, with a corresponding weight. The choice depends only
@@ -31,16 +30,6 @@ pub struct CountingAllocator;
 /// Returns an estimate of the live heap bytes.
 pub fn allocated_bytes() -> usize {
     ALLOCATED_BYTES.load(Ordering::Relaxed)
-}
-
-/// Returns true if mimalloc's default alignment satisfies `layout`.
-///
-/// The aligned entry points add the alignment to the size, even for word alignment. A block that
-/// exactly fills a size class, such as a key index leaf, would move to the next class and use up to
-/// 25% more memory.
-#[inline]
-fn has_default_alignment(layout: Layout) -> bool {
-    layout.align() <= align_of::<usize>()
 }
 
 /// Returns a block's contribution to the estimate.
@@ -84,9 +73,7 @@ unsafe impl GlobalAlloc for CountingAllocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller upholds the contract of `GlobalAlloc::alloc`.
-        let block = unsafe {
-            if has_default_alignment(layout) { mi_malloc(layout.size()).cast() } else { MiMalloc.alloc(layout) }
-        };
+        let block = unsafe { MiMalloc.alloc(layout) };
         record_alloc(block, layout.size());
         block
     }
@@ -94,9 +81,7 @@ unsafe impl GlobalAlloc for CountingAllocator {
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller upholds the contract of `GlobalAlloc::alloc_zeroed`.
-        let block = unsafe {
-            if has_default_alignment(layout) { mi_zalloc(layout.size()).cast() } else { MiMalloc.alloc_zeroed(layout) }
-        };
+        let block = unsafe { MiMalloc.alloc_zeroed(layout) };
         if layout.size() >= TABLE_BYTES_MIN && layout.align() > 1 && !block.is_null() {
             // mimalloc clears a reused block by writing it, which leaves every page resident.
             // SAFETY: the block is zeroed and has not been handed out yet.
@@ -160,6 +145,7 @@ mod tests {
         }
     }
 
+    /// A key index leaf exactly fills a size class. The next class would use up to 25% more memory.
     #[test]
     #[expect(unsafe_code, reason = "calls mi_usable_size")]
     fn exact_size_class_is_not_rounded_up() {

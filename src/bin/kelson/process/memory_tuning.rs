@@ -25,10 +25,9 @@ const LIMIT_DIVISOR: u64 = 4;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Time by which a member has normally started and opened its backend, or is waiting for its peers.
 const STARTUP_DELAY: Duration = Duration::from_secs(10);
-/// mimalloc's option for the delay before free memory is returned to the OS. The default of one
-/// second rarely elapses between calls, and after a burst no call may follow to trigger the purge,
-/// which would retain about 50 MB.
-const PURGE_DELAY_OPTION: libmimalloc_sys::mi_option_t = 15;
+/// The delay before free memory is returned to the OS. mimalloc's default of one second rarely
+/// elapses between calls, and after a burst no call may follow to trigger the purge, which would
+/// retain about 50 MB.
 const PURGE_DELAY_MS: std::ffi::c_long = 10;
 /// Intervals between explicit purges under heavy writes. mimalloc would otherwise purge on the next
 /// thread that frees memory, which may be running Raft.
@@ -42,10 +41,22 @@ const BUSY_INTERVALS: u32 = 3;
 /// Configures the allocators for a small footprint. Must be called before any large allocation or
 /// thread spawn.
 pub fn tune_for_footprint() {
+    purge_eagerly();
     set_purge_delay(PURGE_DELAY_MS);
     // zstd uses glibc's malloc, which trims the top of its main arena only.
     use_one_malloc_arena();
     kelson::internal::base::blocking::set_trim_hook(purge);
+}
+
+/// Makes mimalloc purge free ranges of any size after the configured delay. By default it waits four
+/// times as long, and keeps every range that would split a huge page, even while those are disabled.
+#[expect(unsafe_code, reason = "the allocator is written in C")]
+fn purge_eagerly() {
+    const ALLOW_SPLITTING: std::ffi::c_long = 1;
+    // SAFETY: as in `set_purge_delay`.
+    unsafe { libmimalloc_sys::mi_option_set(libmimalloc_sys::mi_option_allow_thp, ALLOW_SPLITTING) };
+    // SAFETY: as in `set_purge_delay`.
+    unsafe { libmimalloc_sys::mi_option_set(libmimalloc_sys::mi_option_arena_purge_mult, 1) };
 }
 
 /// Returns to the OS the memory freed by this thread and by zstd contexts, which is several
@@ -68,7 +79,7 @@ pub fn tune_for_throughput() {
 fn set_purge_delay(milliseconds: std::ffi::c_long) {
     // SAFETY: only one thread sets the option. It is an aligned word that other threads reload on
     // each free, and both the old and the new value are valid.
-    unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY_OPTION, milliseconds) }
+    unsafe { libmimalloc_sys::mi_option_set(libmimalloc_sys::mi_option_purge_delay, milliseconds) }
 }
 
 /// Delays purging while writes are heavy and the process is well below its memory limit.
@@ -149,6 +160,28 @@ mod tests {
             activity.update(bytes, || sample != '!').map_or(' ', |is_busy| if is_busy { '+' } else { '-' })
         };
         samples.chars().map(transition).collect()
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    #[expect(unsafe_code, reason = "calls mincore")]
+    fn purge_releases_free_ranges_between_live_blocks() {
+        purge_eagerly();
+        let blocks = (0..64).map(|_| (vec![1_u8; 1 << 20], vec![1_u8; 1 << 20]));
+        let (live, freed): (Vec<_>, Vec<_>) = std::hint::black_box(blocks.unzip());
+        let page_bytes = rustix::param::page_size();
+        let pages: Vec<usize> = freed.iter().map(|block| block.as_ptr().addr().next_multiple_of(page_bytes)).collect();
+        drop(freed);
+        purge();
+        let is_resident = |page: &&usize| {
+            let mut state = 0_u8;
+            // SAFETY: `state` has one byte for the one page queried.
+            let status = unsafe { libc::mincore(std::ptr::without_provenance_mut(**page), page_bytes, &raw mut state) };
+            status == 0 && state & 1 == 1
+        };
+        // Concurrent tests may reuse a few of the blocks.
+        let resident = pages.iter().filter(is_resident).count();
+        assert!(resident < live.len() / 2, "{resident} of {} freed blocks are resident", live.len());
     }
 
     #[test]

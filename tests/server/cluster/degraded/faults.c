@@ -10,7 +10,7 @@
 #include <string.h>
 #include <unistd.h>
 
-#define REAL(name) ((__typeof__(&name))dlsym(RTLD_NEXT, #name))
+#define REAL(name) ((typeof(&name))dlsym(RTLD_NEXT, #name))
 
 static int is_active(const char *name) {
     char path[PATH_MAX];

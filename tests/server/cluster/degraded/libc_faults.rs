@@ -16,7 +16,7 @@ use crate::helpers::{KELSON, grpc};
 fn three_members(root: &Path) -> Vec<Member> {
     let (source, library) = (root.join("faults.c"), root.join("faults.so"));
     fs::write(&source, include_str!("faults.c")).unwrap();
-    let flags = ["-shared", "-fPIC", "-Wall", "-Wextra", "-Werror", "-o"];
+    let flags = ["-std=gnu23", "-shared", "-fPIC", "-Wall", "-Wextra", "-Werror", "-o"];
     assert!(Command::new("cc").args(flags).args([&library, &source]).arg("-ldl").status().unwrap().success());
     let member = |name| {
         let mut member = Member::new(KELSON, root, name);

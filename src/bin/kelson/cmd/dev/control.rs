@@ -33,7 +33,7 @@ use tokio::task::JoinSet;
 use super::chaos::{Schedule, Step};
 use super::client_faults::{self, ClientFault, MemberNumbers};
 use super::writer::WriteStats;
-use crate::console::print_error;
+use crate::console::print_stderr;
 
 /// The limit on concurrent connections. A test typically uses one or two.
 const CONNECTIONS_MAX: usize = 64;
@@ -144,17 +144,17 @@ impl ControlServer {
 
 /// Submits the steps of a chaos schedule, round after round, and counts them in `finished`.
 async fn run_chaos(steps: Vec<Step>, actions: mpsc::Sender<PendingAction>, finished: Arc<AtomicU64>) {
-    for round in 1_u64.. {
+    for round in 1..=u64::MAX {
         let mut previous = Duration::ZERO;
         for step in &steps {
             tokio::time::sleep(step.at - previous).await;
             previous = step.at;
-            print_error(&format!("chaos: round {round} {step}"));
+            print_stderr(&format!("chaos: round {round} {step}"));
             for _ in 0..CHAOS_ATTEMPTS_MAX {
                 let action = Action::parse(&Method::POST, step.path, step.body.to_string().as_bytes());
                 let action = action.expect("a schedule contains only valid requests");
                 let Err(HttpError(code, text)) = submit(action, &actions).await else { break };
-                print_error(&format!("chaos: {} failed: {text}", step.path));
+                print_stderr(&format!("chaos: {} failed: {text}", step.path));
                 if code != StatusCode::SERVICE_UNAVAILABLE {
                     break;
                 }

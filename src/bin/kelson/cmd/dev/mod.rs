@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 use crate::args::{Command, exit, native, option, switch};
 use crate::cmd::server::log_removal;
 use crate::common::report_config_error;
-use crate::console::{print, print_error, write_stdout};
+use crate::console::{print, print_stderr, write_stdout};
 use crate::process::startup::{block_on, init_log};
 use crate::process::{parent_watch, signals};
 use chaos::Schedule;
@@ -182,7 +182,7 @@ async fn serve(
     // Test fixtures read the start-up log as soon as they have the endpoints.
     log_backlog::flush(log_backlog::EXIT_TIMEOUT);
     if let Some(schedule) = chaos {
-        print_error(&schedule.to_string());
+        print_stderr(&schedule.to_string());
     }
     if !print_endpoints(&cluster.endpoints(), &url, chaos) {
         // The parent may have exited before this process could record its PID.
@@ -193,7 +193,7 @@ async fn serve(
     let mut writer_task = JoinSet::new();
     if let Some(stats) = &stats {
         writer_task.spawn(writer::run(cluster.client(), stats.clone()));
-        print_error(&format!("Open {url} in a browser to inject faults. Press Ctrl-C to stop."));
+        print_stderr(&format!("Open {url} in a browser to inject faults. Press Ctrl-C to stop."));
     }
     tokio::select! {
            reason = &mut shutdown_signal => {

@@ -42,7 +42,7 @@ impl WriteStats {
 pub async fn run(client: Client, stats: Arc<WriteStats>) {
     let client = client.with_timeout(REQUEST_TIMEOUT);
     let mut unverified = VecDeque::new();
-    for number in 1_u64.. {
+    for number in 1..=u64::MAX {
         tokio::time::sleep(WRITE_INTERVAL).await;
         let key = format!("demo/{number}");
         match client.put(key.clone(), number.to_string()).await {
