@@ -90,7 +90,6 @@ pub fn greedy<T: Clone>(items: &[T], questions_max: usize, mut fails: impl FnMut
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use super::*;
 
@@ -100,7 +99,7 @@ mod tests {
         let mut asked = 0;
         let oracle = async |part: &[u32]| {
             asked += 1;
-            Ok::<_, Infallible>(fails(part))
+            Ok::<_, !>(fails(part))
         };
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let Ok(left) = runtime.block_on(ddmin(&items, oracle));
@@ -140,7 +139,7 @@ mod tests {
         let mut budget = 6;
         let oracle = async |part: &[u32]| {
             if budget == 0 {
-                return Ok::<_, Infallible>(false);
+                return Ok::<_, !>(false);
             }
             budget -= 1;
             Ok(part.contains(&12))
@@ -155,7 +154,7 @@ mod tests {
     fn lower_halves_while_failing() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let from = |value, least, limit| {
-            let oracle = async |value: u64| Ok::<_, Infallible>(value >= limit);
+            let oracle = async |value: u64| Ok::<_, !>(value >= limit);
             let Ok(found) = runtime.block_on(lower(value, least, oracle));
             found
         };

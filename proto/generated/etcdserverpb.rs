@@ -1342,7 +1342,7 @@ pub mod kv_server {
         B::Error: Into<StdError> + std::marker::Send + 'static,
     {
         type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
+        type Error = !;
         type Future = BoxFuture<Self::Response, Self::Error>;
         fn poll_ready(
             &mut self,
@@ -1846,7 +1846,7 @@ pub mod watch_server {
         B::Error: Into<StdError> + std::marker::Send + 'static,
     {
         type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
+        type Error = !;
         type Future = BoxFuture<Self::Response, Self::Error>;
         fn poll_ready(
             &mut self,
@@ -2267,7 +2267,7 @@ pub mod lease_server {
         B::Error: Into<StdError> + std::marker::Send + 'static,
     {
         type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
+        type Error = !;
         type Future = BoxFuture<Self::Response, Self::Error>;
         fn poll_ready(
             &mut self,
@@ -2856,7 +2856,7 @@ pub mod cluster_server {
         B::Error: Into<StdError> + std::marker::Send + 'static,
     {
         type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
+        type Error = !;
         type Future = BoxFuture<Self::Response, Self::Error>;
         fn poll_ready(
             &mut self,
@@ -3518,7 +3518,7 @@ pub mod maintenance_server {
         B::Error: Into<StdError> + std::marker::Send + 'static,
     {
         type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
+        type Error = !;
         type Future = BoxFuture<Self::Response, Self::Error>;
         fn poll_ready(
             &mut self,
@@ -4610,7 +4610,7 @@ pub mod auth_server {
         B::Error: Into<StdError> + std::marker::Send + 'static,
     {
         type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
+        type Error = !;
         type Future = BoxFuture<Self::Response, Self::Error>;
         fn poll_ready(
             &mut self,

@@ -1221,7 +1221,7 @@ pub mod peer_server {
         B::Error: Into<StdError> + std::marker::Send + 'static,
     {
         type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
+        type Error = !;
         type Future = BoxFuture<Self::Response, Self::Error>;
         fn poll_ready(
             &mut self,

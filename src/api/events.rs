@@ -2,7 +2,6 @@
 //! member has seen since its start. With `--enable-ui`, a task compares these once per second.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,7 +38,7 @@ struct Event {
 
 impl EventLog {
     /// Records events until the future is dropped.
-    pub async fn run(self: Arc<Self>, node: Arc<Node>) -> Infallible {
+    pub async fn run(self: Arc<Self>, node: Arc<Node>) -> ! {
         let mut previous = Observation { leader: None, alarms: BTreeSet::new(), ..Observation::of(&node) };
         self.record(&node, &previous, vec!["This member started".to_owned()]);
         loop {

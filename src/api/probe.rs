@@ -1,7 +1,6 @@
 //! Connects the HTTP endpoints to a running member: the listeners' request handlers, the [`Probe`]
 //! for health checks, and the gauges that are refreshed on each scrape.
 
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -262,7 +261,7 @@ impl Probe for NodeProbe {
 }
 
 /// Samples the metrics periodically for the status page's history.
-pub async fn record_history(node: Arc<Node>) -> Infallible {
+pub async fn record_history(node: Arc<Node>) -> ! {
     let Meter { metrics, clock, .. } = node.meter();
     loop {
         metrics.sample(clock).await;

@@ -4,7 +4,6 @@
 //! Each connection is closed unread. Health checks therefore fail, and gRPC clients go on to other
 //! members. An error response would instead keep this member in their rotation.
 
-use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
@@ -22,7 +21,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Opens the client ports once the member has waited and has no leader. Holds them until it is
 /// dropped.
-pub(super) async fn accept_while_waiting(node: &Node, config: &Config) -> Infallible {
+pub(super) async fn accept_while_waiting(node: &Node, config: &Config) -> ! {
     tokio::time::sleep(DELAY).await;
     while node.leadership().leader.is_some() {
         tokio::time::sleep(DELAY).await;

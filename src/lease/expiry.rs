@@ -3,7 +3,6 @@
 //! Revocations are not rate limited. Each round handles every lease that is due, with a bounded
 //! number of proposals in flight. The proposal batcher merges them into a few log entries.
 
-use std::convert::Infallible;
 use std::future::{Future, ready};
 use std::time::Duration;
 
@@ -23,7 +22,7 @@ impl Lessor {
     /// Timers run only on the leader, and a revocation takes effect only if this member proposes it
     /// without having lost leadership in between. A member that was paused during another leader's
     /// term has missed that term's renewals.
-    pub async fn run(&self, node: &Node, grace: Duration) -> Infallible {
+    pub async fn run(&self, node: &Node, grace: Duration) -> ! {
         let mut leadership = node.watch_leadership();
         let mut promoted_term = None;
         let mut was_replica = false;

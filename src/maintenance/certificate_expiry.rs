@@ -1,7 +1,6 @@
 //! Announces the expiry of certificates in the log and the metrics. `embed` and the gRPC proxy run
 //! it. Open connections outlive their certificates, so nothing else would notice in time.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,7 +41,7 @@ impl ExpiryMonitor {
     }
 
     /// Follows the files and the clock until the task is dropped.
-    pub async fn run(mut self) -> Infallible {
+    pub async fn run(mut self) -> ! {
         if self.checked.is_empty() {
             std::future::pending::<()>().await;
         }

@@ -4,7 +4,6 @@
 //! leaves this off. The server spawns [`Compactor::run`].
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use crate::base::clock::Clock;
@@ -80,7 +79,7 @@ impl Compactor {
     }
 
     /// Proposes compactions whenever this member is the leader. Runs until the future is dropped.
-    pub async fn run(mut self, node: &Node, clock: &Clock) -> Infallible {
+    pub async fn run(mut self, node: &Node, clock: &Clock) -> ! {
         loop {
             self.sample(node.store().revision());
             tokio::time::sleep(self.interval()).await;

@@ -3,7 +3,6 @@
 //!
 //! This task never waits for Raft, because Raft may be waiting for the space.
 
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,7 +67,7 @@ impl DiskMonitor {
     }
 
     /// Runs until the future is dropped.
-    pub async fn run(mut self) -> Infallible {
+    pub async fn run(mut self) -> ! {
         loop {
             tokio::time::sleep(self.storage.state.clock.until_next(POLL_INTERVAL)).await;
             let reclaimable = self.measure();

@@ -3,7 +3,6 @@
 //! Measuring runs in the background rather than per request. Any client can request the figures,
 //! and they matter most when the disk is unresponsive.
 
-use std::convert::Infallible;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -43,7 +42,7 @@ impl DiskUsage {
     }
 
     /// Measures periodically until the future is dropped.
-    pub async fn run(self: Arc<Self>) -> Infallible {
+    pub async fn run(self: Arc<Self>) -> ! {
         loop {
             self.measure_files().await;
             tokio::time::sleep(self.storage.state.clock.until_next(INTERVAL)).await;

@@ -2,7 +2,6 @@
 //! watches the files of such a member. `embed` starts these tasks.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -28,11 +27,11 @@ const WAL_SLICE_BYTES: usize = 1 << 20;
 
 /// Background tasks whose panics fail the member. Dropping the set aborts them.
 #[derive(Default)]
-pub struct SupervisedTasks(JoinSet<Infallible>);
+pub struct SupervisedTasks(JoinSet<!>);
 
 impl SupervisedTasks {
     /// Spawns `task` on one of the member's runtimes.
-    pub fn spawn_on(&mut self, task: impl Future<Output = Infallible> + Send + 'static, runtime: &Handle) {
+    pub fn spawn_on(&mut self, task: impl Future<Output = !> + Send + 'static, runtime: &Handle) {
         self.0.spawn_on(member_scope::critical_task(Box::pin(task)), runtime);
     }
 
@@ -44,7 +43,7 @@ impl SupervisedTasks {
 
 /// Waits for a failure in the member's scope. Then stops persisting and takes the member out of
 /// Raft, so that its peers elect another leader.
-pub async fn halt_on_failure(node: Arc<Node>) -> Infallible {
+pub async fn halt_on_failure(node: Arc<Node>) -> ! {
     let reason = MemberScope::current().failed().await;
     tracing::error!(reason, "the member has failed and stops");
 
@@ -55,7 +54,7 @@ pub async fn halt_on_failure(node: Arc<Node>) -> Infallible {
 
 /// Checks the WAL and the data files much sooner than the scrubber does, because an embedded member
 /// is usually the only one, and its directory is exposed to the host program.
-pub async fn watch_files(node: Arc<Node>) -> Infallible {
+pub async fn watch_files(node: Arc<Node>) -> ! {
     let (mut next_entry, mut verified) = (0, FileStamps::new());
     loop {
         tokio::time::sleep(node.meter().clock.until_next(INTERVAL)).await;

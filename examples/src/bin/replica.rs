@@ -4,7 +4,6 @@
 //! The application's leader is independent of the Raft leader.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use etcd_client::{Channel, Client, Compare, CompareOp, EventType, GetOptions, KeyValue, Txn, TxnOp, WatchOptions};
@@ -59,7 +58,7 @@ fn configure(name: &str, data_dir: &str, members: &str) -> Result<Config> {
 }
 
 /// Restarts `task` whenever it fails, as it may during a Raft election.
-async fn retry<F: Future<Output = Result<Infallible>>>(label: &str, task: impl Fn() -> F) -> Infallible {
+async fn retry<F: Future<Output = Result<!>>>(label: &str, task: impl Fn() -> F) -> ! {
     loop {
         let Err(error) = task().await;
         eprintln!("{label}: {error}; retrying");
@@ -76,7 +75,7 @@ async fn print_status(server: &Server) {
 }
 
 /// Campaigns and then leads, for as long as one lease can be renewed.
-async fn run_session(mut client: Client, name: &str) -> Result<Infallible> {
+async fn run_session(mut client: Client, name: &str) -> Result<!> {
     let lease = client.lease_grant(LEASE_TTL_SECONDS, None).await?.id();
     tokio::select! {
         lost = renew(client.clone(), lease) => lost,
@@ -84,7 +83,7 @@ async fn run_session(mut client: Client, name: &str) -> Result<Infallible> {
     }
 }
 
-async fn renew(mut client: Client, lease: i64) -> Result<Infallible> {
+async fn renew(mut client: Client, lease: i64) -> Result<!> {
     let (mut requests, mut responses) = timeout(RENEWAL_TIMEOUT, client.lease_keep_alive(lease)).await??;
     loop {
         sleep(RENEWAL_INTERVAL).await;
@@ -96,7 +95,7 @@ async fn renew(mut client: Client, lease: i64) -> Result<Infallible> {
     }
 }
 
-async fn lead(mut client: Client, name: &str, lease: i64) -> Result<Infallible> {
+async fn lead(mut client: Client, name: &str, lease: i64) -> Result<!> {
     let leader = client.campaign("election", name, lease).await?.take_leader().ok_or("no leader key")?;
     // Fencing: a paused process can lose its lease without noticing, so every write of a leader
     // must check that its key still exists.
@@ -111,7 +110,7 @@ async fn lead(mut client: Client, name: &str, lease: i64) -> Result<Infallible> 
 }
 
 /// Reads the configuration, then watches it from the next revision so that no change is missed.
-async fn watch_config(mut client: Client) -> Result<Infallible> {
+async fn watch_config(mut client: Client) -> Result<!> {
     let current = client.get(CONFIG_PREFIX, Some(GetOptions::new().with_prefix())).await?;
     current.kvs().iter().for_each(print_setting);
     let revision = current.header().ok_or("no header")?.revision();

@@ -14,7 +14,6 @@
 //! In a pipelined run, this layer also holds some forwarded batches, so that later ones pass them.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -151,7 +150,7 @@ impl Duplicator {
     }
 
     /// Delivers duplicates to `service` as they become due, until the process exits.
-    pub async fn run(self: Arc<Self>, service: PeerServer<PeerService>) -> Infallible {
+    pub async fn run(self: Arc<Self>, service: PeerServer<PeerService>) -> ! {
         loop {
             let now = self.trace.now();
             let next = self.inner.lock().waiting.first_key_value().map(|((due, _), _)| *due);

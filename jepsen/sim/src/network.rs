@@ -2,7 +2,6 @@
 //! and refusals added.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::io;
 use std::net::Ipv4Addr;
 use std::pin::Pin;
@@ -224,7 +223,7 @@ impl AsyncWrite for Connection {
 ///
 /// # Errors
 /// Fails if the port is in use.
-pub async fn serve(peer: PeerService, copies: Arc<Duplicator>) -> io::Result<Infallible> {
+pub async fn serve(peer: PeerService, copies: Arc<Duplicator>) -> io::Result<!> {
     let service =
         PeerServer::new(peer).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX);
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await?;
@@ -252,17 +251,13 @@ pub async fn serve_applicant<T>(applicant: &Arc<Applicant>, work: impl Future<Ou
         let applicant = applicant.clone();
         let handler = service_fn(move |request: Request<Incoming>| {
             let applicant = applicant.clone();
-            async move { Ok::<_, Infallible>(applicant.respond(request.map(Body::new)).await) }
+            async move { Ok::<_, !>(applicant.respond(request.map(Body::new)).await) }
         });
         connections.spawn(http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), handler));
     }
 }
 
-async fn accept(
-    listener: &TcpListener,
-    service: &PeerServer<PeerService>,
-    copies: &Arc<Duplicator>,
-) -> io::Result<Infallible> {
+async fn accept(listener: &TcpListener, service: &PeerServer<PeerService>, copies: &Arc<Duplicator>) -> io::Result<!> {
     loop {
         let (stream, _) = listener.accept().await?;
         let mut builder = http2::Builder::new(TokioExecutor::new());

@@ -3,7 +3,6 @@
 //! The namespaces are anonymous and disappear with their last process, so nothing leaks even if the
 //! harness is killed. Their addresses are not visible from outside.
 
-use std::convert::Infallible;
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
@@ -26,7 +25,7 @@ pub fn is_in_namespace() -> bool {
 }
 
 /// Re-executes the harness in a new network namespace. Returns only on failure.
-pub fn enter() -> io::Result<Infallible> {
+pub fn enter() -> io::Result<!> {
     let program = std::env::current_exe()?;
     Err(Command::new("unshare")
         .args(["--net", "--"])

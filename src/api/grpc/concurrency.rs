@@ -123,7 +123,7 @@ impl Sessions {
     }
 
     /// Renews each implicit lease while its client is connected and it has keys attached.
-    pub async fn run(self) -> std::convert::Infallible {
+    pub async fn run(self) -> ! {
         loop {
             sleep(RENEWAL_INTERVAL).await;
             self.renew().await;

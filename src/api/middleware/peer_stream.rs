@@ -80,7 +80,6 @@ where
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use futures_util::{StreamExt, stream};
     use http_body::Frame;
@@ -95,7 +94,7 @@ mod tests {
 
     /// Decodes a request body made of `frames`.
     async fn read(frames: Vec<Vec<u8>>) -> Vec<Result<u64, Code>> {
-        let frames = frames.into_iter().map(|bytes| Ok::<_, Infallible>(Frame::data(Bytes::from(bytes))));
+        let frames = frames.into_iter().map(|bytes| Ok::<_, !>(Frame::data(Bytes::from(bytes))));
         let messages = RequestStream::<Number, _>::new(StreamBody::new(stream::iter(frames)), BYTES_MAX);
         messages
             .map(|message| message.map(|number| number.index).map_err(|status| status.code()))

@@ -5,7 +5,6 @@
 //! sampled; without one, the configured sampling rate does. `services` begins and ends spans, and
 //! [`Exporter`] sends them in batches.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use http::HeaderMap;
@@ -135,7 +134,7 @@ impl Exporter {
     }
 
     /// Exports finished spans until the task is dropped.
-    pub async fn run(mut self) -> Infallible {
+    pub async fn run(mut self) -> ! {
         let DistributedTracing { address, service_name, instance_id, .. } = &self.config.clone();
         tracing::debug!(
             address,

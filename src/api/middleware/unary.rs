@@ -204,7 +204,6 @@ where
 #[cfg(test)]
 mod tests {
     use std::collections::VecDeque;
-    use std::convert::Infallible;
 
     use http_body::Body as _;
     use http_body_util::BodyExt;
@@ -216,9 +215,9 @@ mod tests {
 
     impl http_body::Body for Frames {
         type Data = Bytes;
-        type Error = Infallible;
+        type Error = !;
 
-        fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, !>>> {
             Poll::Ready(self.0.pop_front().map(Ok))
         }
 

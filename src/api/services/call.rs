@@ -1,6 +1,5 @@
 //! [`Call`] follows one gRPC call to its end, to enforce its deadline and record its metrics.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -95,7 +94,7 @@ where
 
 pub(super) fn serve<S>(service: &S, request: Request<Body>, call: Option<Call>) -> ResponseFuture
 where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone,
+    S: Service<Request<Body>, Response = Response<Body>, Error = !> + Clone,
     S::Future: Send + 'static,
 {
     let outcome = service.clone().call(request).map(|response| {

@@ -8,7 +8,6 @@
 mod checks;
 mod shutdown;
 
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,7 +58,7 @@ pub async fn run(
     config: Config,
     status: Arc<BackupStatus>,
     shutdown: Shutdown,
-) -> Infallible {
+) -> ! {
     let context = Arc::new(UploadContext::new(node, store, &config));
     // A follower records its volume too, because it may lead only after the volume is gone.
     let first_check = context.clone();

@@ -102,7 +102,7 @@ pub fn run_on_thread<T: Send + 'static>(
 
 /// Keeps a thread in the current runtime's blocking pool. If no thread can be created, tokio queues
 /// a job for the existing ones, but panics if there is none.
-pub async fn keep_pool_thread() -> std::convert::Infallible {
+pub async fn keep_pool_thread() -> ! {
     /// Below the 10 s after which tokio ends an idle thread.
     const INTERVAL: std::time::Duration = std::time::Duration::from_secs(7);
     loop {

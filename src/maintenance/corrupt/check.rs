@@ -1,7 +1,6 @@
 //! The initial, periodic and compaction corruption checks, and the CORRUPT alarm. Started by the
 //! server.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use super::peer_hashes::collect_hashes;
@@ -35,7 +34,7 @@ pub async fn initial_check(node: &Node) -> Result<(), Error> {
 
 /// Implements `--corrupt-check-time`: compares all retained history while this member is the
 /// leader. Runs until the future is dropped.
-pub async fn run_periodic(node: &Node, interval: Duration) -> Infallible {
+pub async fn run_periodic(node: &Node, interval: Duration) -> ! {
     loop {
         tokio::time::sleep(interval).await;
         if !should_check(node) {
@@ -69,7 +68,7 @@ async fn check_all(node: &Node) -> Result<(), Error> {
 ///
 /// No hashes need to be stored, because each member can compute this one until it compacts again.
 /// If a newer compaction arrives before all peers have responded, its check covers the older one.
-pub async fn run_compaction(node: &Node, interval: Duration) -> Infallible {
+pub async fn run_compaction(node: &Node, interval: Duration) -> ! {
     let mut checked = 0;
     loop {
         tokio::time::sleep(interval).await;

@@ -11,7 +11,6 @@
 
 pub mod memory;
 
-use std::convert::Infallible;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -77,7 +76,7 @@ impl AlarmMarker {
 }
 
 /// Monitors disk space and memory until the future is dropped.
-pub async fn run(node: Arc<Node>, marker: AlarmMarker, mut memory: MemoryGuard) -> Infallible {
+pub async fn run(node: Arc<Node>, marker: AlarmMarker, mut memory: MemoryGuard) -> ! {
     let mut owns_alarm = marker.exists();
     loop {
         let disk = node.storage().disk_space.shortage();

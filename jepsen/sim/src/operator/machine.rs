@@ -1,6 +1,5 @@
 //! One machine: its flags and volumes, the member process, and a client that writes through it.
 
-use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -111,7 +110,7 @@ impl Machine {
     }
 
     /// Runs the member, and returns the reason for its exit.
-    pub async fn run(&self) -> anyhow::Result<Infallible> {
+    pub async fn run(&self) -> anyhow::Result<!> {
         let (config, disk) = (Arc::new(self.config()), self.files.clone());
         let startup = Startup { config, disk, dial: self.dial.clone(), environment: self };
         let needs_new_id = std::mem::take(&mut self.state.lock().needs_new_id);
@@ -140,7 +139,7 @@ impl Machine {
         }
     }
 
-    async fn serve_client(&self, started: &Started) -> anyhow::Result<Infallible> {
+    async fn serve_client(&self, started: &Started) -> anyhow::Result<!> {
         let node = &started.node;
         started.ready().await?;
         started.publish().await;

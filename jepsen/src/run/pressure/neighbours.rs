@@ -1,7 +1,6 @@
 //! The busy-host step. Spinning threads share the members' scheduling group, and a snapshot
 //! download must get a comparable share of the CPU. Other load slows both sides alike.
 
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -41,7 +40,7 @@ pub async fn download_snapshots(fixture: &Fixture) -> anyhow::Result<String> {
     Ok(text)
 }
 
-async fn download(fixture: &Fixture, member: u32) -> tonic::Result<Infallible> {
+async fn download(fixture: &Fixture, member: u32) -> tonic::Result<!> {
     let mut client = MaintenanceClient::new(fixture.channel(member));
     loop {
         let mut chunks = client.snapshot(pb::SnapshotRequest {}).await?.into_inner();

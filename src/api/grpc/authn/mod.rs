@@ -5,7 +5,6 @@
 //! users and roles. A failed check is repeated after a read barrier, because this member may not
 //! have applied a recent login or grant yet.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -171,7 +170,7 @@ impl Authenticator {
     }
 
     /// Maintains the token table. Never returns.
-    pub async fn run(&self) -> Infallible {
+    pub async fn run(&self) -> ! {
         self.tokens.run(self.node.store()).await
     }
 

@@ -6,7 +6,6 @@
 //! live only in memory; after a restart, clients log in again.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -60,7 +59,7 @@ impl Tokens {
     }
 
     /// Runs the provider's background task, which imports and expires simple tokens.
-    pub async fn run(&self, store: &Store) -> Infallible {
+    pub async fn run(&self, store: &Store) -> ! {
         match self {
             Self::Simple(simple) => simple.run(store).await,
             Self::Jwt(_) => std::future::pending().await,
@@ -171,7 +170,7 @@ impl SimpleTokens {
     }
 
     /// Periodically imports logins, which starts their TTL, and removes expired tokens.
-    async fn run(&self, store: &Store) -> Infallible {
+    async fn run(&self, store: &Store) -> ! {
         loop {
             for _ in 0..TICKS_BETWEEN_SWEEPS {
                 tokio::time::sleep(TICK).await;

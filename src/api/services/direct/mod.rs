@@ -3,7 +3,6 @@
 
 pub mod watch_queue;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
@@ -140,7 +139,7 @@ impl Backend {
         request: pb::WatchRequest,
         trackers: &mut Trackers,
         to: &WatchSender,
-    ) -> Result<Infallible, Status> {
+    ) -> Result<!, Status> {
         let (credentials, _) = trackers.admit(&self.0, WATCH, &request)?;
         let mut responses = self.0.watch.open(credentials, stream::iter([Ok(request)]), StreamOptions::default()).await;
         loop {

@@ -157,7 +157,6 @@ pub async fn http_get(
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use hyper::body::Incoming;
     use hyper::service::service_fn;
@@ -178,7 +177,7 @@ mod tests {
             let (stream, _) = listener.accept().await.unwrap();
             let service = service_fn(|request: http::Request<Incoming>| async move {
                 let authority = request.uri().authority().map(ToString::to_string).unwrap_or_default();
-                Ok::<_, Infallible>(Status::not_found(authority).into_http::<Body>())
+                Ok::<_, !>(Status::not_found(authority).into_http::<Body>())
             });
             let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
             server.serve_connection(TokioIo::new(stream), service).await

@@ -11,7 +11,6 @@
 //! retained: records pass through the heap constantly, and having the kernel zero fresh pages for
 //! them costs about 10% of a put.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use kelson::internal::base::os::memory::{set_huge_pages, trim_malloc, use_one_malloc_arena};
@@ -84,7 +83,7 @@ fn set_purge_delay(milliseconds: std::ffi::c_long) {
 
 /// Delays purging while writes are heavy and the process is well below its memory limit.
 /// `written_bytes` returns the cumulative size of all puts.
-pub async fn tune_purge_delay(written_bytes: impl Fn() -> u64) -> Infallible {
+pub async fn tune_purge_delay(written_bytes: impl Fn() -> u64) -> ! {
     let mut activity = WriteActivity { bytes: written_bytes(), intervals_left: 0 };
     let mut intervals_since_purge = 0;
     loop {

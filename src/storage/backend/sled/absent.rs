@@ -2,7 +2,6 @@
 //! so a member rebuilds it from the data files at every start. An existing on-disk index is left
 //! untouched, and a full build later treats it as stale.
 
-use std::convert::Infallible;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -32,7 +31,7 @@ impl SledBackend {
     pub fn reopen_or_quarantine(
         config: SledConfig,
         check: impl FnOnce(&Self) -> Result<(), String>,
-    ) -> Result<(Self, Option<Infallible>), Error> {
+    ) -> Result<(Self, Option<!>), Error> {
         let backend = Self::default();
         check(&backend).map_err(|reason| Error::Corrupt { path: config.dir, reason })?;
         Ok((backend, None))

@@ -1,7 +1,5 @@
 //! Replaces JWT support in builds without the `full` feature. Only simple tokens are available.
 
-use std::convert::Infallible;
-
 use super::claims::UserClaims;
 use crate::base::clock::Clock;
 use crate::config::{self, Config, JwtOptions};
@@ -12,7 +10,7 @@ use crate::config::{self, Config, JwtOptions};
 pub struct Error;
 
 /// An uninhabited stand-in for the JWT signer.
-pub struct Jwt(Infallible);
+pub struct Jwt(!);
 
 impl Jwt {
     /// Rejects the configuration.

@@ -4,7 +4,6 @@
 //! arrival order. It also serves the status page with its fault buttons, so the page stays
 //! available when members are down.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::Ipv4Addr;
 use std::pin::Pin;
@@ -480,7 +479,7 @@ async fn serve_connection(stream: TcpStream, site: Arc<Site>, actions: mpsc::Sen
             if let Some(origin) = origin.filter(|origin| site.is_trusted_origin(origin)) {
                 response.headers_mut().insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
             }
-            Ok::<_, Infallible>(response)
+            Ok::<_, !>(response)
         }
     });
     let http = hyper::server::conn::http1::Builder::new()

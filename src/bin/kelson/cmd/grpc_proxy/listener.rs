@@ -1,7 +1,6 @@
 //! The client side of a proxy: its TLS flags, its connections and its HTTP responses. Used by
 //! `grpc-proxy` and by `migrate --listen-addr`.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,7 +73,7 @@ pub async fn bind(url: &Url) -> Result<TcpListener, String> {
 }
 
 /// Accepts connections, and passes their requests to `handler`.
-pub async fn serve(listener: TcpListener, tls: Option<Arc<Acceptor>>, handler: Handler) -> Infallible {
+pub async fn serve(listener: TcpListener, tls: Option<Arc<Acceptor>>, handler: Handler) -> ! {
     loop {
         match skip_aborted(|| listener.accept()).await {
             Ok((stream, address)) => drop(task::spawn(serve_connection(stream, address, tls.clone(), handler.clone()))),
@@ -107,7 +106,7 @@ async fn serve_connection(stream: TcpStream, address: SocketAddr, tls: Option<Ar
             }
         }
     };
-    let service = hyper::service::service_fn(move |request| handler(request, local).map(Ok::<_, Infallible>));
+    let service = hyper::service::service_fn(move |request| handler(request, local).map(Ok::<_, !>));
     let mut server = auto::Builder::new(TokioExecutor::new());
     server.http2().max_concurrent_streams(STREAMS_MAX);
     if let Err(error) = server.serve_connection(TokioIo::new(stream), service).await {

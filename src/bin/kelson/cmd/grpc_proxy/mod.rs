@@ -338,7 +338,6 @@ fn without_key_names(body: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use hyper_util::rt::{TokioExecutor, TokioIo};
     use kelson::config::TlsConfig;
@@ -377,7 +376,7 @@ mod tests {
             let (stream, _) = listener.accept().await.unwrap();
             let stream = acceptor.accept(stream, &mut HandshakeInfo::default()).await.unwrap();
             let service = hyper::service::service_fn(|_: Request<Incoming>| async {
-                Ok::<_, Infallible>(text_response(StatusCode::OK, "etcd_server_has_leader 1\n"))
+                Ok::<_, !>(text_response(StatusCode::OK, "etcd_server_has_leader 1\n"))
             });
             let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
             server.serve_connection(TokioIo::new(stream), service).await

@@ -1,6 +1,5 @@
 //! Chooses the member that the proxy forwards calls to: failover and endpoint synchronization.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -94,7 +93,7 @@ impl Upstream {
 
     /// Probes the members and fails over from unhealthy ones. Failed calls do not reveal a frozen
     /// member, because its kernel still accepts connections.
-    pub async fn monitor(&self) -> Infallible {
+    pub async fn monitor(&self) -> ! {
         loop {
             let members = self.members.load_full();
             if members.len() > 1 {

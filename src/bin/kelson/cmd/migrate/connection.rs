@@ -1,7 +1,6 @@
 //! A migration's connection to one member of the source or the target. Every call has a timeout.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -87,7 +86,7 @@ impl MemberStatus {
 pub struct Watch {
     responses: Streaming<pb::WatchResponse>,
     /// Dropping the sender ends the request stream, which would otherwise keep the connection open.
-    _guard: oneshot::Sender<Infallible>,
+    _guard: oneshot::Sender<!>,
 }
 
 impl Watch {
@@ -238,7 +237,7 @@ impl Connection {
             pb::WatchCreateRequest { key: ALL_KEYS, range_end: ALL_KEYS, start_revision, ..Default::default() };
         let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let (guard, guard_dropped) = oneshot::channel();
-        let keep_open = guard_dropped.into_stream().filter_map(|_: Result<Infallible, _>| std::future::ready(None));
+        let keep_open = guard_dropped.into_stream().filter_map(|_: Result<!, _>| std::future::ready(None));
         let requests = stream::iter([create]).chain(keep_open);
         let mut client = WatchClient::new(self.session.channel.clone()).max_decoding_message_size(usize::MAX);
         Ok(Watch { responses: self.call(client.watch(self.request(requests))).await?, _guard: guard })

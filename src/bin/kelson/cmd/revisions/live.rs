@@ -1,6 +1,5 @@
 //! Reads revisions and events of a running cluster, for `history`, `diff` and `undo`.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use kelson::internal::backup::catalog::RestorePoint;
@@ -131,7 +130,7 @@ impl Events {
         &mut self,
         client: &Client,
         mut visit: impl FnMut(&Record) -> Result<(), ExitError>,
-    ) -> Result<Infallible, ExitError> {
+    ) -> Result<!, ExitError> {
         loop {
             let response = self.next(client).await?;
             self.accept(&response, &mut visit)?;

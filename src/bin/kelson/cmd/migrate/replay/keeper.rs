@@ -3,7 +3,6 @@
 //! that have ended there.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::stream;
@@ -28,7 +27,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Renews all leases of a cluster until it is dropped.
 pub struct Keeper {
-    _task: Task<Infallible>,
+    _task: Task<!>,
 }
 
 impl Keeper {
@@ -38,7 +37,7 @@ impl Keeper {
     }
 }
 
-async fn run(cluster: Cluster) -> Infallible {
+async fn run(cluster: Cluster) -> ! {
     let mut warnings = Schedule::every(REPORT_INTERVAL);
     // A single failure is normal: a lockout invalidates the connection.
     let mut has_failed = false;
@@ -51,7 +50,7 @@ async fn run(cluster: Cluster) -> Infallible {
     }
 }
 
-async fn renew_when_due(cluster: &Cluster, has_failed: &mut bool) -> Result<Infallible> {
+async fn renew_when_due(cluster: &Cluster, has_failed: &mut bool) -> Result<!> {
     let member = cluster.connect().await?;
     let clock = Clock::system();
     let mut due_at = BTreeMap::new();

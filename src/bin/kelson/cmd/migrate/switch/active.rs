@@ -1,7 +1,5 @@
 //! Checks that a side can serve clients through the proxy, and removes what a switch has left on it.
 
-use std::convert::Infallible;
-
 use kelson::internal::base::escape;
 
 use super::record::Record;
@@ -37,7 +35,7 @@ pub async fn open(cluster: &Cluster, member: &mut Connection, record: &Record) -
 
 /// Lifts the freezes of abandoned switches whenever one appears. A request that has timed out, or
 /// whose process was killed, can still take effect.
-pub async fn lift_late_freezes(cluster: Cluster, abandoned: Vec<u32>) -> Infallible {
+pub async fn lift_late_freezes(cluster: Cluster, abandoned: Vec<u32>) -> ! {
     let mut warnings = Schedule::every(REPORT_INTERVAL);
     loop {
         let Err(error) = poll_freezes(&cluster, &abandoned).await;
@@ -48,7 +46,7 @@ pub async fn lift_late_freezes(cluster: Cluster, abandoned: Vec<u32>) -> Infalli
     }
 }
 
-async fn poll_freezes(cluster: &Cluster, abandoned: &[u32]) -> Result<Infallible> {
+async fn poll_freezes(cluster: &Cluster, abandoned: &[u32]) -> Result<!> {
     let member = cluster.connect().await?;
     loop {
         for owner in member.status().await?.freezes() {

@@ -22,7 +22,6 @@ mod record;
 pub mod side;
 mod streams;
 
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -89,7 +88,7 @@ struct Switch {
     follower: Follower<Replayer>,
     requests: mpsc::Receiver<Request>,
     /// Runs [`active::lift_late_freezes`].
-    freeze_monitor: Option<Task<Infallible>>,
+    freeze_monitor: Option<Task<!>>,
     failure_reports: Schedule,
 }
 
@@ -150,7 +149,7 @@ fn new_follower(
 }
 
 impl Switch {
-    async fn run(&mut self) -> Result<Infallible> {
+    async fn run(&mut self) -> Result<!> {
         if self.state.is_new {
             self.check_setup().await?;
             self.state.update(|_| ())?;
