@@ -43,5 +43,5 @@ class Result:
         temporary.replace(path)
 
     @staticmethod
-    def read(path: Path) -> "Result":
+    def read(path: Path) -> Result:
         return Result(**json.loads(path.read_text()))

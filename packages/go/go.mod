@@ -1,3 +1,3 @@
 module kelson.invalid/kelson
 
-go 1.23
+go 1.27.0

@@ -2,7 +2,7 @@
 # Builds the wheel with the program in it.
 # usage: packages/python/build.sh [PROGRAM [DIRECTORY]]
 #        default: target/dist/kelson, as `cargo build --profile dist` leaves it, and packages/python/dist
-# Needs Python 3.10 with pip, and binutils. The wheel is for the program's architecture, and for the C library that it needs at least, or any.
+# Needs Python 3.15 with pip, and binutils. The wheel is for the program's architecture, and for the C library that it needs at least, or any.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 program=$(realpath "${1:-$here/../../target/dist/kelson}")

@@ -4,7 +4,7 @@
 # usage: packages/release/build.sh [--profile PROFILE] [x86_64]
 #        PROFILE: one of Cargo.toml; default dist, which takes long; release takes less
 #        x86_64: leave arm64 and macOS out
-# Needs Linux on x86-64 with rustup, Python 3.11, npm, go, mvn and apt-get. The C compiler, zig, comes from PyPI. packages/release/test.sh tries what was made.
+# Needs Linux on x86-64 with rustup, Python 3.15, Node.js 26, Go 1.27, Java 25, Maven 3.10 and apt-get. The C compiler, zig, comes from PyPI. packages/release/test.sh tries what was made.
 set -euo pipefail
 root=$(cd "$(dirname "$0")/../.." && pwd)
 release=$root/packages/release
@@ -28,7 +28,7 @@ fi
 tools=$root/target/release-tools
 if ! [ -x "$tools/bin/cargo-zigbuild" ]; then
   python3 -m venv "$tools"
-  "$tools/bin/pip" install --quiet --disable-pip-version-check cargo-zigbuild==0.24.1 ziglang==0.17.1
+  "$tools/bin/pip" install --quiet --disable-pip-version-check cargo-zigbuild==0.25.1 ziglang==0.17.1
 fi
 export PATH=$tools/bin:$PATH
 

@@ -158,7 +158,7 @@ jar() {
 <project>
   <modelVersion>4.0.0</modelVersion>
   <groupId>greeting</groupId><artifactId>greeting</artifactId><version>1</version>
-  <properties><maven.compiler.source>11</maven.compiler.source><maven.compiler.target>11</maven.compiler.target></properties>
+  <properties><maven.compiler.release>25</maven.compiler.release></properties>
   <dependencies><dependency><groupId>kelson</groupId><artifactId>kelson-launcher</artifactId><version>$version</version></dependency></dependencies>
 </project>
 END

@@ -3,7 +3,7 @@
 # has `replace` lines to folders beside it that the module does not contain; without them Go takes the published modules of the same release.
 #
 # usage: tests/etcd-e2e/build.sh [DIR]     programs and certificates go to DIR (default ~/.cache/kelson-etcd-e2e); what is there already is kept
-# Needs Go 1.26. Some minutes and 1 GB of build cache the first time.
+# Needs Go 1.27. Some minutes and 1 GB of build cache the first time.
 set -euo pipefail
 release=3.7.3
 out=${1:-$HOME/.cache/kelson-etcd-e2e}/$release

@@ -4,7 +4,7 @@
 # staging modules of the same release (v1.37.2 is v0.37.2).
 #
 # usage: tests/kubernetes/build.sh [DIR]     binaries go to DIR (default ~/.cache/kelson-kube/bin); what is there already is kept.
-# Needs Go 1.26. About half an hour on two busy cores the first time, 5 GB of build cache.
+# Needs Go 1.27. About half an hour on two busy cores the first time, 5 GB of build cache.
 set -euo pipefail
 release=${KUBE_RELEASE:-1.37.2}
 out=${1:-$HOME/.cache/kelson-kube/bin}

@@ -94,7 +94,7 @@ round_trip() {
 install_s3() {
     if [ ! -x "$cache/moto/bin/moto_server" ]; then
         python3 -m venv "$cache/moto"
-        "$cache/moto/bin/pip" install --quiet 'moto[s3,server]==5.2.5'
+        "$cache/moto/bin/pip" install --quiet 'moto[s3,server]==5.2.7'
     fi
 }
 

@@ -2,7 +2,7 @@
 # Runs the image with the testcontainers modules for Go and Node and with jetcd's launcher, under a Docker engine that is started for it,
 # with network, mounts and processes of its own. An engine that the machine has is left alone.
 # usage: packages/image/modules/test.sh PROGRAM [MODULE...]     docker go node java; without any, all of them
-# needs: root, dockerd and iptables (Debian: docker.io), go, Node 22.22 or later, Maven
+# needs: root, dockerd and iptables (Debian: docker.io), Go 1.27, Node 26, Java 25, Maven 3.10
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 [ $# -gt 0 ] || { sed -n '2,5s/^# //p' "$0" >&2 && exit 2; }

@@ -137,11 +137,10 @@ class Cluster {
   async stop() {
     await this._server.end();
   }
-}
 
-// Absent before Node 20.4, where `await using` does not exist either.
-if (Symbol.asyncDispose) {
-  Cluster.prototype[Symbol.asyncDispose] = Cluster.prototype.stop;
+  async [Symbol.asyncDispose]() {
+    await this.stop();
+  }
 }
 
 module.exports = { Cluster };

@@ -1,4 +1,5 @@
 // Pins the reference etcd, etcdctl and etcdutl, which ../verifier/tools.py builds.
+// The `go` line is that of etcd's release, because it selects defaults such as those of crypto/x509.
 module kelson.invalid/etcd
 
 go 1.26.0

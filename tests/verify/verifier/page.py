@@ -37,7 +37,7 @@ class Row:
     def label(self) -> str:
         return self.result.partition(":")[0]
 
-    def replaces(self, old: "Row") -> bool:
+    def replaces(self, old: Row) -> bool:
         """A verdict replaces any row, except that a short pass says too little about the full form."""
         verdicts = (Status.PASSED.value, Status.FAILED.value)
         if self.label == SHORT_PASS:

@@ -14,7 +14,7 @@ class Tool:
     check: str | None = None
     # None if the host has to provide the tool.
     install: str | None = None
-    needs: tuple["Tool", ...] = ()
+    needs: tuple[Tool, ...] = ()
 
 
 @dataclass(frozen=True)

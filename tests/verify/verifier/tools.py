@@ -9,6 +9,12 @@ ROOT = Tool("root privileges", '[ "$(id -u)" = 0 ]')
 FUSE = Tool("FUSE", "[ -w /dev/fuse ]")
 CARGO = Tool("Cargo", "cargo --version")
 RUSTUP = Tool("rustup", "hash rustup")
+GO = Tool("Go 1.27", "hash go; (echo go1.27; go env GOVERSION) | sort --check --version-sort")
+MAVEN = Tool(
+    "Maven 3.10 with Java 25",
+    """hash mvn javac; (echo javac 25; javac --version) | sort --check --version-sort
+        (echo 3.10; mvn --quiet --batch-mode --version) | sort --check --version-sort""",
+)
 MICROMAMBA = Tool("micromamba", "hash micromamba")
 APT = Tool("apt with root or passwordless sudo", 'hash apt-get; [ "$(id -u)" = 0 ] || sudo -n true')
 
@@ -43,7 +49,6 @@ NAMESPACES = Tool(
 FAKETIME = debian("libfaketime", "libfaketime", "ls /usr/lib/*/faketime/libfaketime.so.1")
 CHROMIUM = debian("Chromium", "chromium", "hash chromium")
 SYSTEMD = debian("systemd-analyze", "systemd", "hash systemd-analyze")
-MAVEN = debian("Maven", "maven default-jdk-headless", "hash mvn javac")
 DOCKER = debian("Docker", "docker.io iptables", "hash docker dockerd iptables")
 QEMU = debian("QEMU", "qemu-user-static", "hash qemu-aarch64-static")
 GROFF = debian("groff", "groff-base", "hash groff")
@@ -71,8 +76,7 @@ PROMTOOL = Tool(
         dpkg-deb --extract ./*.deb files; install -D files/usr/bin/promtool "$TOOLS/bin/promtool" """,
 )
 
-GO = conda("Go", "go-nocgo=1.26", "go", "(echo go1.26; go env GOVERSION) | sort --check --version-sort")
-NODE = conda("Node", "nodejs=24", "node npm npx", "hash npm; (echo v22.22; node -v) | sort --check --version-sort")
+NODE = conda("Node", "nodejs=26", "node npm npx", "hash npm; (echo v26; node -v) | sort --check --version-sort")
 KUSTOMIZE = conda("kustomize", "kustomize=5.8", "kustomize", "kustomize version")
 KUBERNETES = conda(
     "Kubernetes",

@@ -1,14 +1,14 @@
 """Decides the outcome of one run from its exit code and its output."""
 
 import re
-from enum import Enum
+from enum import StrEnum
 
 from .suite import Format
 
 QUOTE_CHARS_MAX = 120
 
 
-class Status(str, Enum):
+class Status(StrEnum):
     PASSED = "Passed"
     FAILED = "Failed"
     INCONCLUSIVE = "Inconclusive"
