@@ -131,10 +131,13 @@ async fn force_new_cluster_starts_a_history_once_even_if_the_disk_is_replaced() 
     let mut members = super::members_with_certificates(root.path(), &["a", "b", "c"]);
     start_all(&mut members).await;
     let keys = write_key(&members[0]).await;
-    members.iter_mut().for_each(Member::kill);
+    // The other two may have committed the write before it reached this member's WAL.
+    members[0].stop().await;
+    members[1..].iter_mut().for_each(Member::kill);
     members[0].environment.push(("ETCD_FORCE_NEW_CLUSTER", "true".to_owned()));
     members[0].restart();
     members[0].ready().await;
+    assert_replicated(&members[..1], &keys).await;
     let forced = history_of(&members[0]);
     assert_ne!(forced, history_of(&members[1]));
 
