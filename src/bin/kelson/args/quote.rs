@@ -3,6 +3,9 @@
 
 use std::fmt::Write;
 
+use icu_properties::CodePointMapData;
+use icu_properties::props::{GeneralCategory, GeneralCategoryGroup};
+
 /// Returns `text` as a double-quoted Go string literal. The encoding is lossless, even for invalid
 /// UTF-8.
 pub fn quote(text: impl AsRef<[u8]>) -> String {
@@ -41,10 +44,10 @@ fn push_escaped(quoted: &mut String, c: char) {
     written.expect("writing to a String cannot fail");
 }
 
-/// Returns true if `c` needs no escape. It is tested after another character, because
-/// `escape_debug` escapes a leading combining mark and Go does not.
+/// Returns true if `c` needs no escape, like Go's `strconv.IsPrint`.
 fn is_printable(c: char) -> bool {
-    c == '\'' || ['a', c].iter().collect::<String>().escape_debug().count() == 2
+    let category = CodePointMapData::<GeneralCategory>::new().get(c);
+    c == ' ' || !GeneralCategoryGroup::Other.union(GeneralCategoryGroup::Separator).contains(category)
 }
 
 /// Parses a Go string literal at the start of `text`. Returns its value and the remaining input.
