@@ -144,8 +144,12 @@ def server(program):
         if file.exists():
             layer.add(f"usr/share/doc/kelson/{file.name}", 0o644, content=file.read_bytes())
     linked = subprocess.run(["ldd", program], capture_output=True, text=True).stdout
-    for library in re.findall(r"(/\S+) \(0x", linked):
-        layer.add(library.lstrip("/"), content=Path(library).resolve().read_bytes())
+    libraries = [Path(path) for path in re.findall(r"(/\S+) \(0x", linked)]
+    # The image has no ld.so.cache, so the loader finds a library only in a directory such as the C library's.
+    searched = next((library.parent for library in libraries if library.name.startswith("libc.so")), None)
+    for library in libraries:
+        path = searched / library.name if searched and not library.name.startswith("ld-") else library
+        layer.add(str(path).lstrip("/"), content=library.resolve().read_bytes())
     return layer
 
 
