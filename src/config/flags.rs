@@ -561,7 +561,7 @@ const LOGGING: &[Flag] = &[
         "log-outputs",
         "default",
         Kind::Custom(ConfigBuilder::set_log_outputs),
-        "Comma-separated log destinations: 'stderr', 'stdout' or file paths. 'default' means stderr.",
+        "Comma-separated destinations: 'stderr', 'stdout', 'systemd/journal' or file paths. 'default' means stderr.",
     ),
     Flag::new(
         "log-level",
