@@ -11,7 +11,7 @@ import org.junit.jupiter.api.extension.BeforeEachCallback;
 import org.junit.jupiter.api.extension.ExtensionContext;
 
 /**
- * A cluster for JUnit 5, with the names of jetcd's: {@code @RegisterExtension} on a static field is one for the whole class,
+ * A cluster for JUnit, with the names of jetcd's: {@code @RegisterExtension} on a static field is one for the whole class,
  * on another field one for each test. When a test fails, it shows what the members logged.
  */
 public final class EtcdClusterExtension implements BeforeAllCallback, BeforeEachCallback, AfterEachCallback, AfterAllCallback {
