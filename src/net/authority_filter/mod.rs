@@ -1,5 +1,5 @@
 //! A filter between the socket and `h2` that strips `:authority` headers that are not a valid host
-//! and port. `listener` wraps every connection in it.
+//! and port. `listener` and the gRPC proxy wrap every connection in it.
 //!
 //! # Why this exists
 //!

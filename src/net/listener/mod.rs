@@ -72,7 +72,7 @@ const HEADER_BYTES_MAX: u32 = 64 << 10;
 /// Maximum streams that a client may reset before they are accepted. This is more than a connection
 /// reads per turn, which is the effective limit. `h2`'s default of 20 would disconnect a client
 /// that cancels many calls at once, and end its watches.
-const PENDING_RESETS_MAX: usize = 1 << 14;
+pub const PENDING_RESETS_MAX: usize = 1 << 14;
 /// Maximum number of HTTP/1 headers. Go limits only their size.
 const HEADERS_MAX: usize = 1024;
 /// The [`Options::preface_timeout`] of all listeners.

@@ -4,7 +4,7 @@
 
 use std::io::Write;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
@@ -23,9 +23,12 @@ use tonic::Code;
 use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
 use crate::helpers::grpc::{self, put};
+use crate::helpers::http2::{
+    ACK, DATA, END_STREAM, HEADERS, RANGE, RESET, SETTINGS, WINDOW_UPDATE, cancelled_gets, client_preface, frame,
+    framed, frames_until, get, headers_frame,
+};
 use crate::helpers::test_server::TestServer;
 
-const RANGE: &str = "/etcdserverpb.KV/Range";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 /// A raw gRPC response. `end` holds the trailers, or the headers of a trailers-only response.
@@ -44,15 +47,6 @@ impl RawResponse {
     fn text(&self) -> String {
         self.end["grpc-message"].to_str().unwrap().replace("%20", " ").replace("%22", "\"").replace("%3F", "?")
     }
-}
-
-/// Prefixes `message` with a gRPC frame header.
-fn framed(flag: u8, message: &[u8]) -> Bytes {
-    let mut out = BytesMut::new();
-    out.put_u8(flag);
-    out.put_u32(message.len() as u32);
-    out.extend_from_slice(message);
-    out.freeze()
 }
 
 /// Sends a raw request and reads the response. Ends the request stream only if `is_whole` is set.
@@ -210,63 +204,6 @@ async fn http1_header_limit_matches_http2() {
     }
 }
 
-/// HTTP/2 frame types and flags.
-const DATA: u8 = 0;
-const HEADERS: u8 = 1;
-const RESET: u8 = 3;
-const SETTINGS: u8 = 4;
-const WINDOW_UPDATE: u8 = 8;
-const ACK: u8 = 1;
-const END_STREAM: u8 = 1;
-const END_HEADERS: u8 = 4;
-
-fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
-}
-
-/// Returns the client's connection preface and SETTINGS frame.
-fn client_preface(settings: &[u8]) -> Vec<u8> {
-    [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(SETTINGS, 0, 0, settings)].concat()
-}
-
-/// Returns the HEADERS frame of a gRPC call: POST, http, path, authority and content type, in HPACK
-/// without Huffman coding.
-fn headers_frame(stream: u32, path: &str, authority: &[u8]) -> Vec<u8> {
-    let text = |text: &[u8]| [&[text.len() as u8], text].concat();
-    let headers = [
-        &[0x83, 0x86, 0x44][..],
-        &text(path.as_bytes()),
-        &[0x41],
-        &text(authority),
-        &[0x5f],
-        &text(b"application/grpc"),
-    ]
-    .concat();
-    frame(HEADERS, END_HEADERS, stream, &headers)
-}
-
-/// Returns the frames of a complete, valid Range call.
-fn get(stream: u32, authority: &[u8]) -> Vec<u8> {
-    [headers_frame(stream, RANGE, authority), frame(DATA, END_STREAM, stream, &framed(0, &range_of("k")))].concat()
-}
-
-/// Reads frames until `is_last(type, stream)` is true, and returns that frame's type.
-async fn frames_until(socket: &mut (impl AsyncReadExt + Unpin), mut is_last: impl FnMut(u8, u32) -> bool) -> u8 {
-    let reading = async {
-        loop {
-            let mut head = [0; 9];
-            socket.read_exact(&mut head).await.expect("the connection lasts");
-            let [a, b, c, kind, _, stream @ ..] = head;
-            let mut payload = vec![0; u32::from_be_bytes([0, a, b, c]) as usize];
-            socket.read_exact(&mut payload).await.expect("the connection lasts");
-            if is_last(kind, u32::from_be_bytes(stream)) {
-                return kind;
-            }
-        }
-    };
-    tokio::time::timeout(WAIT_TIMEOUT, reading).await.expect("a frame in time")
-}
-
 async fn socket(member: &TestServer) -> TcpStream {
     TcpStream::connect(member.endpoint.strip_prefix("http://").unwrap()).await.unwrap()
 }
@@ -286,15 +223,10 @@ async fn malformed_authority_is_accepted() {
 #[tokio::test]
 async fn mass_cancellation_keeps_connection_open() {
     const CALLS: u32 = 100;
-    const CANCEL: [u8; 4] = [0, 0, 0, 8];
     let member = TestServer::start().await;
     let mut socket = socket(&member).await;
-    let given_up = (0..CALLS).map(|call| 2 * call + 1);
-    let given_up =
-        given_up.flat_map(|stream| [headers_frame(stream, RANGE, b"h"), frame(RESET, 0, stream, &CANCEL)].concat());
     let last = 2 * CALLS + 1;
-    let sent: Vec<u8> = client_preface(&[]).into_iter().chain(given_up).chain(get(last, b"h")).collect();
-    socket.write_all(&sent).await.unwrap();
+    socket.write_all(&[client_preface(&[]), cancelled_gets(CALLS), get(last, b"h")].concat()).await.unwrap();
     assert_eq!(frames_until(&mut socket, |_, stream| stream == last).await, HEADERS);
 }
 

@@ -1,6 +1,7 @@
 //! `grpc-proxy`: the advertised address, failover, and what its listeners expose.
 
 use std::process::Command;
+use std::time::Duration;
 
 use kelson::proto::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
@@ -12,11 +13,13 @@ use test_support::member::{Member, start_all};
 use test_support::port::free_url;
 use test_support::route::Route;
 use test_support::wait::{WAIT_TIMEOUT, until};
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
 use crate::helpers::grpc::{Duplex, error_of, put};
+use crate::helpers::http2::{DATA, HEADERS, cancelled_gets, client_preface, frames_until, get};
 use crate::helpers::test_server::TestServer;
 use crate::operations::process_lifecycle;
 use crate::security::http_access::mutual_tls;
@@ -116,4 +119,38 @@ async fn top_shows_the_members_behind_the_proxy() {
     let (_proxy, url) = start(&member.client_url, &[]).await;
     let top = || Command::new(KELSON).args(["top", "--endpoints", &url]).output().unwrap().stdout;
     until("top names the member", async || String::from_utf8_lossy(&top()).contains("real-member")).await;
+}
+
+/// Sends `parts` to a new proxy, each in a packet of its own, and waits for the response message of
+/// `stream`. Panics if the proxy closes the connection or sends no such message.
+async fn assert_is_served(parts: &[&[u8]], stream: u32) {
+    let member = TestServer::start().await;
+    let (_proxy, url) = start(&member.endpoint, &[]).await;
+    let mut socket = TcpStream::connect(url.trim_start_matches("http://")).await.unwrap();
+    socket.set_nodelay(true).unwrap();
+    for part in parts {
+        socket.write_all(part).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    let kind = frames_until(&mut socket, |kind, id| id == stream && kind != HEADERS).await;
+    assert_eq!(kind, DATA);
+}
+
+/// clientv3 3.5.0 sends this `:authority` when it is given a list of endpoints.
+#[tokio::test]
+async fn the_proxy_accepts_a_malformed_authority() {
+    assert_is_served(&[&client_preface(&[]), &get(1, b"#initially=[http://127.0.0.1:2379]")], 1).await;
+}
+
+#[tokio::test]
+async fn the_proxy_accepts_a_split_preface() {
+    let preface = client_preface(&[]);
+    assert_is_served(&[&preface[..18], &preface[18..], &get(1, b"h")], 1).await;
+}
+
+#[tokio::test]
+async fn the_proxy_keeps_a_connection_open_after_mass_cancellation() {
+    const CALLS: u32 = 100;
+    let last = 2 * CALLS + 1;
+    assert_is_served(&[&[client_preface(&[]), cancelled_gets(CALLS), get(last, b"h")].concat()], last).await;
 }

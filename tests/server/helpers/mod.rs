@@ -4,6 +4,7 @@ pub mod clients;
 pub mod dataset;
 pub mod embedded_cluster;
 pub mod grpc;
+pub mod http2;
 pub mod processes;
 pub mod test_server;
 

@@ -15,6 +15,8 @@ use hyper_util::server::conn::auto;
 use kelson::Config;
 use kelson::config::{TlsConfig, TlsVersion, Url, tls};
 use kelson::internal::base::task;
+use kelson::internal::net::authority_filter::AuthorityFilter;
+use kelson::internal::net::listener::PENDING_RESETS_MAX;
 use kelson::internal::net::socket::skip_aborted;
 use kelson::internal::raft::transport::Io;
 use kelson::internal::tls::{Acceptor, HandshakeInfo};
@@ -106,9 +108,11 @@ async fn serve_connection(stream: TcpStream, address: SocketAddr, tls: Option<Ar
             }
         }
     };
+    // The filter also delivers the HTTP/2 preface in one piece, which `auto::Builder` needs.
+    let stream = AuthorityFilter::new(stream, Arc::default());
     let service = hyper::service::service_fn(move |request| handler(request, local).map(Ok::<_, !>));
     let mut server = auto::Builder::new(TokioExecutor::new());
-    server.http2().max_concurrent_streams(STREAMS_MAX);
+    server.http2().max_concurrent_streams(STREAMS_MAX).max_pending_accept_reset_streams(PENDING_RESETS_MAX);
     if let Err(error) = server.serve_connection(TokioIo::new(stream), service).await {
         tracing::debug!(%error, "connection ended");
     }
