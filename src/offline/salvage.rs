@@ -16,17 +16,19 @@ use crate::bootstrap::restore::{self, LogSuffix};
 use crate::bootstrap::{etcd_lineage, identity, recover};
 use crate::config::Config;
 use crate::persist::applied_state::{AppliedState, LoadedState};
+use crate::persist::raft_format;
+use crate::persist::raft_types::LogId;
 use crate::persist::snapshot::StateView;
 use crate::raft::force_new_cluster;
 use crate::state::meta::Meta;
 use crate::storage::data_dir::{self, DataDir, RestoreClaim};
 use crate::storage::data_file::{DataFiles, is_data_loss};
 use crate::storage::fs::{Disk, RealDisk};
-use crate::storage::wal::salvage::{SalvageResult, find_foreign_segment, last_synced, salvage};
+use crate::storage::wal::salvage::{SalvageResult, find_foreign_segment, salvage};
 use crate::storage::wal::{self, Wal};
 
 const FOREIGN_ADVICE: &str = "A replay could mix in another cluster's writes. Move every segment that was copied in \
-                              out of that directory. If in doubt, pass an empty directory as --from-wal-dir";
+                              out of that directory. If in doubt, move all segments out of it";
 
 /// Summary of the recovered and lost data.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,7 +65,13 @@ pub fn recover(config: &Config, source_dir: &Path, source_wal_dir: Option<&Path>
         return Err(format!("{} is not a kelson data directory", source_dir.display()));
     }
     let dir = DataDir::open_for_salvage(read_only_disk(), source_dir, source_wal_dir);
-    let mut dir = dir.and_then(|dir| dir.unlock_read_only(&config.encryption)).map_err(to_message)?;
+    let mut dir = dir.and_then(|dir| dir.unlock_read_only(&config.encryption)).map_err(|error| match error {
+        // The error's own message names the server's flag.
+        data_dir::Error::WalElsewhere { own, .. } => {
+            format!("this member's WAL is in {}: omit --from-wal-dir", own.display())
+        }
+        error => error.to_string(),
+    })?;
 
     etcd_lineage::check(&dir).map_err(to_message)?;
     // A forgotten flag or an unmounted volume must not pass for a lost WAL.
@@ -106,19 +114,17 @@ fn read_intact(config: &Config, dir: DataDir, data_dir: &Path) -> Result<(StateV
     let next_index = |applied_state: &AppliedState| applied_state.log_id.map_or(0, |id| id.index + 1);
     // Without a stored state, the WAL must start at the first entry.
     let (mut state, mut lost_records) = (loaded.unwrap_or_default(), Vec::new());
-    let SalvageResult {
-        mut entries,
-        undecryptable,
-        last_index,
-        corruption: mut wal_corruptions,
-        overlapping_segment,
-        ..
-    } = salvage(&**dir.disk(), dir.wal_dir(), next_index(&state.applied_state), dir.cipher())
+    let mut wal = salvage(&**dir.disk(), dir.wal_dir(), next_index(&state.applied_state), dir.cipher())
         .map_err(|error| to_message(&error))?;
-    if let Some(segment) = overlapping_segment {
-        return Err(format!("{} does not continue the segments before it. {FOREIGN_ADVICE}", segment.display()));
-    }
+    let synced =
+        wal.apply_watermark(&**dir.disk(), &recover::watermark_path(dir)).map_err(|error| to_message(&error))?;
+    wal.remove_doubtful_entries(|hint| raft_format::decode::<LogId>(hint).ok().map(|id| id.index))
+        .map_err(|file| format!("{} does not continue the segments before it. {FOREIGN_ADVICE}", file.display()))?;
+    let SalvageResult { mut entries, undecryptable, last_index, corruption: mut wal_corruptions, .. } = wal;
     let mut replay = |state: &mut LoadedState, mut losses: Option<&mut damaged_files::Losses>| {
+        // Terms never decrease in a Raft log, so a later leader has replaced these entries.
+        let term = state.applied_state.log_id.map_or(0, |id| id.leader_id.term);
+        entries.retain(|_, entry| entry.term >= term);
         while let Some(entry) = entries.remove(&next_index(&state.applied_state)) {
             if let Some(losses) = &mut losses {
                 losses.observe(&entry, &state.applied_state).map_err(|error| to_message(&error))?;
@@ -147,7 +153,6 @@ fn read_intact(config: &Config, dir: DataDir, data_dir: &Path) -> Result<(StateV
         return Err(format!("no intact data to recover from: {}", corruptions.join("; ")));
     };
     let first = next_index(&applied_state);
-    let synced = last_synced(&**dir.disk(), &recover::watermark_path(dir)).map_err(|error| to_message(&error))?;
     let last = entries.keys().chain(&undecryptable).chain(&synced).copied().max().filter(|&last| last >= first);
     let lost = last.map(|last| (first, last));
     let (revision, keys) = (store.revision(), store.view().count(&[0], &[0]));

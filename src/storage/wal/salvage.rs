@@ -15,7 +15,7 @@ use super::{Error, LogEntry, io_error};
 use crate::storage::encryption::Cipher;
 use crate::storage::fs::{Disk, OpenMode, PAGE_BYTES, is_transient};
 use crate::storage::wal::format::{
-    Kind, RECORD_ALIGN, RECORD_HEADER_BYTES, Record, SEGMENT_HEADER_BYTES, SegmentHeader, StreamState,
+    Kind, Position, RECORD_ALIGN, RECORD_HEADER_BYTES, Record, SEGMENT_HEADER_BYTES, SegmentHeader, StreamState,
 };
 
 /// The entries and the corruption found in a WAL.
@@ -26,14 +26,29 @@ pub struct SalvageResult {
     /// Indexes of the entries that are present but cannot be decrypted.
     pub undecryptable: BTreeSet<u64>,
     /// Index of the last entry with a valid checksum, even if it precedes the requested range.
+    /// `None` if a lost truncation has removed that entry.
     pub last_index: Option<u64>,
     /// Descriptions of the unreadable regions within the WAL.
     pub corruption: Vec<String>,
-    /// The first segment that starts before the end of the earlier ones, although no record
-    /// truncates them. Such segments are almost certainly from different WALs.
-    pub overlapping_segment: Option<PathBuf>,
+    /// The truncations that are evident, although their records are missing.
+    pub(super) lost_truncations: Vec<LostTruncation>,
     /// The index that the next entry has, according to the records read so far.
     next_index: u64,
+    /// The last commit hint so far.
+    committed: Option<Bytes>,
+    /// The position after the last record so far.
+    end: Position,
+}
+
+/// A place where the WAL continues before the end of its entries, without a truncation record.
+#[derive(Debug)]
+pub(super) struct LostTruncation {
+    /// The file that shows the overlap.
+    file: PathBuf,
+    /// The index at which the WAL continues. The truncation was at this index or an earlier one.
+    next_index: u64,
+    /// The last commit hint before the overlap.
+    committed: Option<Bytes>,
 }
 
 /// Reads all intact entries from index `from` on. Blocks.
@@ -67,15 +82,6 @@ pub fn salvage(disk: &dyn Disk, dir: &Path, from: u64, cipher: Option<&Cipher>) 
     Ok(result)
 }
 
-/// Returns the last index that the WAL held durably, according to its watermark file.
-///
-/// # Errors
-/// Fails on a transient I/O error.
-pub fn last_synced(disk: &dyn Disk, watermark: &Path) -> Result<Option<u64>, Error> {
-    let watermark = Watermark::read(disk, watermark).map_err(io_error("read", watermark))?;
-    Ok(watermark.and_then(|watermark| watermark.next_index.checked_sub(1)))
-}
-
 /// Returns the segment in `dir` that the watermark file shows to be from another WAL. A missing or
 /// unreadable segment proves nothing.
 ///
@@ -99,6 +105,38 @@ fn segment_number(name: &str) -> Option<u32> {
 }
 
 impl SalvageResult {
+    /// Notes a truncation that only the watermark file shows. Returns the last index that the WAL
+    /// held durably, according to that file.
+    ///
+    /// # Errors
+    /// Fails on a transient I/O error.
+    pub fn apply_watermark(&mut self, disk: &dyn Disk, path: &Path) -> Result<Option<u64>, Error> {
+        let Some(watermark) = Watermark::read(disk, path).map_err(io_error("read", path))? else {
+            return Ok(None);
+        };
+        if watermark.end > self.end {
+            self.continue_at(watermark.next_index, path);
+        }
+        Ok(watermark.next_index.checked_sub(1))
+    }
+
+    /// Removes the entries that a lost truncation may have replaced, which are all that were not
+    /// known to be committed. `commit_index` decodes a commit hint.
+    ///
+    /// # Errors
+    /// Returns the file that overlaps committed entries. No truncation removes those, so the files
+    /// are from different WALs.
+    pub fn remove_doubtful_entries(&mut self, commit_index: impl Fn(&[u8]) -> Option<u64>) -> Result<(), PathBuf> {
+        for LostTruncation { file, next_index, committed } in self.lost_truncations.drain(..) {
+            let first = committed.and_then(|hint| commit_index(&hint)).map_or(0, |index| index.saturating_add(1));
+            if next_index < first {
+                return Err(file);
+            }
+            self.entries.retain(|index, _| !(first..next_index).contains(index));
+        }
+        Ok(())
+    }
+
     fn read_segment(&mut self, segment: &Segment, mut bytes: Vec<u8>, from: u64) {
         let Segment { header, path, .. } = segment;
         // The newest records exist only in the tail pages.
@@ -123,16 +161,14 @@ impl SalvageResult {
                 }
             }
             offset = header.next_offset(offset + record.bytes());
+            self.end = Position::new(header.segment, offset as u32);
         }
     }
 
     fn apply_record(&mut self, segment: &Segment, record: &Record<'_>, from: u64) -> Result<(), String> {
         match record.kind {
             Kind::Entry => {
-                // A different term at the same index implies a truncation whose record was lost.
-                if self.entries.get(&record.index).is_some_and(|existing| existing.term != record.term) {
-                    self.truncate(record.index);
-                }
+                self.continue_at(record.index, &segment.path);
                 self.last_index = Some(record.index);
                 self.next_index = record.index.saturating_add(1);
                 if record.index >= from {
@@ -148,15 +184,24 @@ impl SalvageResult {
             // The start index reveals truncations that were recorded in a missing segment.
             Kind::Start => {
                 if let Some(start) = StreamState::decode(record) {
-                    if start.next_index < self.next_index {
-                        self.overlapping_segment.get_or_insert_with(|| segment.path.clone());
-                    }
-                    self.truncate(start.next_index);
+                    self.continue_at(start.next_index, &segment.path);
+                    self.committed = start.committed;
                 }
             }
-            Kind::Vote | Kind::Committed | Kind::Purge | Kind::Durable | Kind::TailPage => {}
+            Kind::Committed => self.committed = Some(Bytes::copy_from_slice(record.payload)),
+            Kind::Vote | Kind::Purge | Kind::Durable | Kind::TailPage => {}
         }
         Ok(())
+    }
+
+    /// Notes that `file` gives the next entry the index `next_index`.
+    fn continue_at(&mut self, next_index: u64, file: &Path) {
+        if next_index < self.next_index {
+            let committed = self.committed.clone();
+            self.lost_truncations.push(LostTruncation { file: file.to_owned(), next_index, committed });
+            self.last_index = None;
+            self.truncate(next_index);
+        }
     }
 
     fn truncate(&mut self, from: u64) {

@@ -6,9 +6,15 @@ use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::time::SystemTime;
 
+use bytes::Bytes;
+use kelson::internal::base::clock::Clock;
+use kelson::internal::storage::fs::RealDisk;
+use kelson::internal::storage::wal::{LogEntry, Wal, WalOptions};
 use test_support::member::Member;
+use tokio::sync::oneshot;
 
 use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
@@ -170,9 +176,34 @@ async fn recover_replays_no_later_segment_that_overlaps_the_members_own() {
     let (is_done, report) = recover();
     assert!(!is_done && report.contains("0000000002.log does not continue the segments before it"), "{report}");
     assert!(!target.exists());
+    let empty = tempfile::tempdir().unwrap();
+    let flags = ["--data-dir".as_ref(), target.as_ref(), "--from-wal-dir".as_ref(), empty.path().as_ref()];
+    let (is_done, report) = run_offline_tool(&member, &["recover"], &flags);
+    assert!(!is_done && report.contains("member/log: omit --from-wal-dir"), "{report}");
     fs::remove_file(&segment).unwrap();
     let (is_done, report) = recover();
     assert!(is_done && report.contains("revision 51, 50 keys"), "{report}");
+}
+
+/// A deposed leader's entries remain if the segment with their truncation is lost.
+#[tokio::test]
+async fn recover_replays_no_entry_of_an_older_term_than_the_state() {
+    let root = tempfile::tempdir().unwrap();
+    let mut member = start_member(root.path()).await;
+    member.client().put("key", "acknowledged").await;
+    member.stop().await;
+    let options = WalOptions::new(Clock::system());
+    let (wal, state) = Wal::open(Arc::new(RealDisk), &member.data.join("member/log"), options).unwrap();
+    let (last_index, term) = state.last.unwrap();
+    let blank = LogEntry { index: last_index + 1, term: term - 1, kind: 0, payload: Bytes::new() };
+    let (sender, receiver) = oneshot::channel();
+    wal.append(vec![blank], Box::new(move |result| sender.send(result).unwrap()));
+    receiver.await.unwrap().unwrap();
+    drop(wal);
+
+    let target = root.path().join("new");
+    let (is_done, report) = run_offline_tool(&member, &["recover"], &["--data-dir".as_ref(), target.as_ref()]);
+    assert!(is_done && report.contains(&format!("up to WAL entry {last_index}\n")), "{report}");
 }
 
 #[tokio::test]

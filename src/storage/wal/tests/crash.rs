@@ -113,11 +113,12 @@ impl History {
     /// Opens the WAL and returns it with the index of the model state that it matches. The error
     /// describes the lost data.
     fn check(&self, disk: &SimDisk, options: &WalOptions) -> Result<(Wal, usize), String> {
-        // `kelson recover` must not take a member's own WAL for a mix of two.
-        if let Ok(salvage::SalvageResult { overlapping_segment: Some(segment), .. }) =
-            salvage::salvage(disk, dir(), u64::MAX, None)
+        // `kelson recover` must not distrust a member's own WAL, unless a torn write has lost a record.
+        if let Ok(salvaged) = salvage::salvage(disk, dir(), u64::MAX, None)
+            && salvaged.corruption.is_empty()
+            && !salvaged.lost_truncations.is_empty()
         {
-            return Err(format!("{} overlaps the segments before it", segment.display()));
+            return Err(format!("the WAL overlaps itself: {:?}", salvaged.lost_truncations));
         }
         let (wal, recovered) = open_with(disk, options.clone()).map_err(|error| error.to_string())?;
         let actual = Model {

@@ -4,7 +4,7 @@
 use super::*;
 use crate::storage::fs::{self, OpenMode, ReadOnlyDisk};
 
-const WATERMARK: &str = "log/watermark";
+pub(super) const WATERMARK: &str = "log/watermark";
 
 /// The test keeps the watermark in the WAL directory only because that directory exists.
 pub(super) fn with_watermark() -> WalOptions {

@@ -5,6 +5,7 @@ mod corruption;
 mod crash;
 mod indexed_scan;
 mod lost_tail;
+mod lost_truncation;
 mod running;
 
 use std::cell::RefCell;
