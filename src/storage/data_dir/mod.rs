@@ -289,7 +289,21 @@ impl DataDir {
             Purpose::Import => dir.prepare_import()?,
             Purpose::Start | Purpose::Resync | Purpose::Read | Purpose::Salvage => {}
         }
+        if purpose == Purpose::Start {
+            dir.anchor_to_state()?;
+        }
         Ok(dir)
+    }
+
+    /// Allows changes only while the state directory stays in place. If `member/` and the WAL
+    /// directory are both mount points, nothing else shows that their contents were replaced.
+    fn anchor_to_state(&mut self) -> Result<(), Error> {
+        let mut disk = AnchoredDisk::new(self.disk.clone());
+        for scope in [&self.paths.root, &self.paths.wal] {
+            disk.anchor(scope, &self.paths.state).map_err(io_error("open", &self.paths.state))?;
+        }
+        self.disk = Arc::new(disk);
+        Ok(())
     }
 
     /// Prepares the directories of a new member for its WAL and state.

@@ -510,3 +510,17 @@ fn wal_dir_that_stays_in_place_is_left_alone_once_the_data_dir_is_replaced() {
     let error = fs::replace(&**dir.disk(), &wal_dir.join("0000000002.log"), b"own").unwrap_err().to_string();
     assert!(error.contains("was replaced while it was in use"), "{error}");
 }
+
+#[test]
+fn wal_dir_is_left_alone_once_the_contents_of_the_member_are_replaced() {
+    let root = tempfile::tempdir().unwrap();
+    let [data_dir, wal_dir] = ["data", "wal"].map(|name| root.path().join(name));
+    let dir = DataDir::open(Arc::new(fs::RealDisk), &data_dir, Some(&wal_dir)).unwrap();
+    std::fs::rename(dir.state_dir(), root.path().join("aside")).unwrap();
+    std::fs::create_dir(dir.state_dir()).unwrap();
+
+    for path in [wal_dir.join("0000000002.log"), data_dir.join("member/history")] {
+        let error = fs::replace(&**dir.disk(), &path, b"own").unwrap_err().to_string();
+        assert!(error.contains("was replaced while it was in use"), "{error}");
+    }
+}
