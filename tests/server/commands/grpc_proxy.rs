@@ -19,7 +19,9 @@ use tokio::net::TcpStream;
 use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
 use crate::helpers::grpc::{Duplex, error_of, put};
-use crate::helpers::http2::{DATA, HEADERS, cancelled_gets, client_preface, frames_until, get};
+use crate::helpers::http2::{
+    DATA, END_STREAM, HEADERS, RESET, cancelled_gets, client_preface, frame, frames_until, get, headers_frame,
+};
 use crate::helpers::test_server::TestServer;
 use crate::operations::process_lifecycle;
 use crate::security::http_access::mutual_tls;
@@ -153,4 +155,35 @@ async fn the_proxy_keeps_a_connection_open_after_mass_cancellation() {
     const CALLS: u32 = 100;
     let last = 2 * CALLS + 1;
     assert_is_served(&[&[client_preface(&[]), cancelled_gets(CALLS), get(last, b"h")].concat()], last).await;
+}
+
+/// A call may be rejected before its body has arrived.
+#[tokio::test]
+async fn the_proxy_keeps_a_connection_open_after_late_data_for_rejected_calls() {
+    const CALLS: u32 = 1200;
+    let member = TestServer::start().await;
+    let (_proxy, url) = start(&member.endpoint, &[]).await;
+    let mut socket = TcpStream::connect(url.trim_start_matches("http://")).await.unwrap();
+    socket.write_all(&client_preface(&[])).await.unwrap();
+    let streams = || (0..CALLS).map(|call| 2 * call + 1);
+    let headers: Vec<u8> = streams().flat_map(|stream| headers_frame(stream, "/nope/Nope", b"h")).collect();
+    socket.write_all(&headers).await.unwrap();
+    for _ in 0..CALLS {
+        frames_until(&mut socket, |kind, _| kind == RESET).await;
+    }
+
+    let last = 2 * CALLS + 1;
+    let late = streams().flat_map(|stream| frame(DATA, END_STREAM, stream, b"late"));
+    socket.write_all(&late.chain(get(last, b"h")).collect::<Vec<u8>>()).await.unwrap();
+    assert_eq!(frames_until(&mut socket, |kind, stream| stream == last && kind != HEADERS).await, DATA);
+}
+
+#[tokio::test]
+async fn the_proxy_accepts_headers_as_large_as_a_member_does() {
+    let member = TestServer::start().await;
+    let (_proxy, url) = start(&member.endpoint, &[]).await;
+    let mut request = tonic::Request::new(put("k", "v"));
+    request.metadata_mut().insert("padding", "p".repeat(40_000).parse().unwrap());
+    KvClient::new(Route::default().channel(&url)).put(request).await.unwrap();
+    assert_eq!(member.get("k").await.as_deref(), Some("v"));
 }

@@ -16,7 +16,7 @@ use kelson::Config;
 use kelson::config::{TlsConfig, TlsVersion, Url, tls};
 use kelson::internal::base::task;
 use kelson::internal::net::authority_filter::AuthorityFilter;
-use kelson::internal::net::listener::PENDING_RESETS_MAX;
+use kelson::internal::net::listener::{HEADER_BYTES_MAX, PENDING_RESETS_MAX};
 use kelson::internal::net::socket::skip_aborted;
 use kelson::internal::raft::transport::Io;
 use kelson::internal::tls::{Acceptor, HandshakeInfo};
@@ -27,6 +27,10 @@ use crate::args::Matches;
 
 /// Calls per connection. With hyper's default of 200, a client's watches could block its writes.
 const STREAMS_MAX: u32 = 65_536;
+/// Late frames of rejected calls over a connection's lifetime, after which `h2` closes it. Each
+/// queues a reset, so this bounds the memory for a client that does not read. A burst of rejected
+/// calls can exceed the default of 1,024.
+const ERROR_RESETS_MAX: usize = 65_536;
 
 /// Responds to a request, given the local address at which it arrived.
 pub type Handler = Arc<dyn Fn(Request<Incoming>, SocketAddr) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
@@ -112,7 +116,12 @@ async fn serve_connection(stream: TcpStream, address: SocketAddr, tls: Option<Ar
     let stream = AuthorityFilter::new(stream, Arc::default());
     let service = hyper::service::service_fn(move |request| handler(request, local).map(Ok::<_, !>));
     let mut server = auto::Builder::new(TokioExecutor::new());
-    server.http2().max_concurrent_streams(STREAMS_MAX).max_pending_accept_reset_streams(PENDING_RESETS_MAX);
+    server
+        .http2()
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_header_list_size(HEADER_BYTES_MAX)
+        .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
+        .max_local_error_reset_streams(ERROR_RESETS_MAX);
     if let Err(error) = server.serve_connection(TokioIo::new(stream), service).await {
         tracing::debug!(%error, "connection ended");
     }

@@ -12,7 +12,7 @@ pub mod upstream;
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::{Request, Response, StatusCode};
@@ -291,14 +291,11 @@ impl Proxy {
         }
     }
 
-    /// Forwards a call and returns the member's response. If the member is unreachable, this call
-    /// fails and the next one goes to another member.
+    /// Forwards a call and returns the member's response, with the namespace applied to both.
     async fn forward(&self, request: Request<Incoming>) -> Response<Body> {
         let rewriters = self.namespace.rewriters(request.uri().path());
         let (mut parts, body) = request.into_parts();
         let mut body = Body::new(body);
-        // An error in the client's request stream must not be mistaken for a member failure.
-        let request_error = Arc::<OnceLock<Status>>::default();
         if let Some((rewrite_request, _)) = rewriters {
             if let Some(compression) = parts.headers.get(ENCODING).filter(|encoding| *encoding != "identity") {
                 let message = format!("grpc: Decompressor is not installed for grpc-encoding {compression:?}");
@@ -306,13 +303,9 @@ impl Proxy {
             }
             // The response must be uncompressed, because it is rewritten too.
             parts.headers.remove(ACCEPTED_ENCODINGS);
-            let rewritten = self.namespace.rewrite_body(&mut parts.headers, body, rewrite_request, MESSAGE_BYTES_MAX);
-            let error_slot = request_error.clone();
-            let record_error = move |reason: Status| error_slot.get_or_init(|| reason).clone();
-            body = Body::new(http_body_util::BodyExt::map_err(rewritten, record_error));
+            body = self.namespace.rewrite_body(&mut parts.headers, body, rewrite_request, MESSAGE_BYTES_MAX);
         }
-        let (member, current) = self.upstream.member();
-        match member.call(Request::from_parts(parts, body)).await {
+        match self.upstream.forward(Request::from_parts(parts, body)).await {
             Ok(response) => match rewriters {
                 None => response,
                 Some((_, rewrite_response)) => {
@@ -321,12 +314,7 @@ impl Proxy {
                     Response::from_parts(parts, body)
                 }
             },
-            Err(error) => {
-                if let Some(status) = request_error.get() {
-                    return status.clone().into_http();
-                }
-                self.upstream.report_failure(current, &error).into_http()
-            }
+            Err(status) => status.into_http(),
         }
     }
 }

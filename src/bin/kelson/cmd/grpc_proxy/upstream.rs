@@ -1,18 +1,20 @@
 //! Chooses the member that the proxy forwards calls to: failover and endpoint synchronization.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use futures_util::future::join_all;
+use http::{Request, Response};
+use http_body_util::BodyExt;
 use kelson::Config;
 use kelson::internal::logging::field_list;
 use kelson::proto::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;
 use serde_json::json;
-use tonic::codegen::StdError;
+use tonic::body::Body;
 use tonic::{Code, Status};
 
 use super::member::{Health, Keepalive, Member};
@@ -69,13 +71,24 @@ impl Upstream {
         self.current.compare_exchange(current, next, Ordering::Relaxed, Ordering::Relaxed).is_ok()
     }
 
-    /// Fails over from the member at `current`, which a call could not reach. Returns the status
-    /// for that call.
-    pub fn report_failure(&self, current: usize, error: &StdError) -> Status {
-        // A concurrent call may have failed over already.
-        let moved = self.fail_over(current);
-        tracing::warn!(%error, moved, "a member cannot be reached");
-        Status::unavailable(error.to_string())
+    /// Forwards a call to the current member. If the member is unreachable, this call fails and the
+    /// next one goes to another member.
+    pub async fn forward(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
+        // An error in the client's request stream, such as a cancellation, is no member failure.
+        let request_error = Arc::<OnceLock<Status>>::default();
+        let error_slot = request_error.clone();
+        let record_error = move |reason: Status| error_slot.get_or_init(|| reason).clone();
+        let request = request.map(|body| Body::new(body.map_err(record_error)));
+        let (member, current) = self.member();
+        member.call(request).await.map_err(|error| {
+            if let Some(status) = request_error.get() {
+                return status.clone();
+            }
+            // A concurrent call may have failed over already.
+            let moved = self.fail_over(current);
+            tracing::warn!(%error, moved, "a member cannot be reached");
+            Status::unavailable(error.to_string())
+        })
     }
 
     /// Checks the cluster with a read, as etcd's proxy does. Returns the error if it is unhealthy.
@@ -165,5 +178,29 @@ impl Upstream {
         self.members.store(Arc::new(members));
         self.current.store(0, Ordering::Relaxed);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use http_body::Frame;
+    use http_body_util::StreamBody;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn failed_request_stream_causes_no_failover() {
+        // This member never responds.
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoint = listener.local_addr().unwrap();
+        let upstream =
+            Upstream::new(&Config::default(), &format!("{endpoint},{endpoint}"), Keepalive::default()).unwrap();
+        let frames = futures_util::stream::iter([Err::<Frame<Bytes>, _>(Status::cancelled("by the client"))]);
+        let request = Request::post("/etcdserverpb.KV/Put").body(Body::new(StreamBody::new(frames))).unwrap();
+
+        assert_eq!(upstream.forward(request).await.unwrap_err().code(), Code::Cancelled);
+        assert_eq!(upstream.member().1, 0);
     }
 }

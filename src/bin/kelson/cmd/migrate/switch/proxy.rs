@@ -171,9 +171,7 @@ impl Proxy {
     async fn forward(&self, side: Side, mut parts: Parts, body: Body) -> Response<Body> {
         let backend = &self.backends[side];
         backend.defuse_foreign_token(&mut parts.headers).await;
-        let (member, position) = backend.upstream.member();
-        let response = member.call(Request::from_parts(parts, body)).await;
-        response.unwrap_or_else(|error| backend.upstream.report_failure(position, &error).into_http())
+        backend.upstream.forward(Request::from_parts(parts, body)).await.unwrap_or_else(Status::into_http)
     }
 
     async fn read_message(&self, mut body: Body) -> Result<(Bytes, SemaphorePermit<'_>), Status> {
