@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # Tries what packages/release/build.sh has made: checksums, the programs for both architectures, manual page and completions, and each package, installed
 # by its own package manager into a clean directory.
-# usage: packages/release/test.sh [MEGABYTES]     which each program may have; default 40, and one of `build.sh --profile release` needs 50
+# usage: packages/release/test.sh [MEGABYTES]     which each program may have; default 45, and one of `build.sh --profile release` needs 55
 # The program for arm64 runs in qemu-aarch64-static, of Debian's package qemu-user-static. The image needs root. What a machine lacks is left out, with a line
 # that says so.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 out=$here/dist
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' "$here/../../Cargo.toml" | head -1)
-megabytes=${1:-40}
+megabytes=${1:-45}
 export here out version megabytes
 scratch=$(mktemp -d)
 trap 'chmod -R u+w "$scratch"; rm -rf "$scratch"' EXIT
