@@ -118,8 +118,10 @@ fn read_intact(config: &Config, dir: DataDir, data_dir: &Path) -> Result<(StateV
         .map_err(|error| to_message(&error))?;
     let synced =
         wal.apply_watermark(&**dir.disk(), &recover::watermark_path(dir)).map_err(|error| to_message(&error))?;
-    wal.remove_doubtful_entries(|hint| raft_format::decode::<LogId>(hint).ok().map(|id| id.index))
-        .map_err(|file| format!("{} does not continue the segments before it. {FOREIGN_ADVICE}", file.display()))?;
+    let commit_index = |hint: &[u8]| raft_format::decode::<LogId>(hint).ok().map(|id| id.index);
+    wal.remove_doubtful_entries(commit_index).map_err(|file| {
+        format!("{} contradicts the committed entries in {}. {FOREIGN_ADVICE}", file.display(), dir.wal_dir().display())
+    })?;
     let SalvageResult { mut entries, undecryptable, last_index, corruption: mut wal_corruptions, .. } = wal;
     let mut replay = |state: &mut LoadedState, mut losses: Option<&mut damaged_files::Losses>| {
         // Terms never decrease in a Raft log, so a later leader has replaced these entries.

@@ -174,7 +174,7 @@ async fn recover_replays_no_later_segment_that_overlaps_the_members_own() {
     let target = roots[1].path().join("new");
     let recover = || run_offline_tool(&member, &["recover"], &["--data-dir".as_ref(), target.as_ref()]);
     let (is_done, report) = recover();
-    assert!(!is_done && report.contains("0000000002.log does not continue the segments before it"), "{report}");
+    assert!(!is_done && report.contains("0000000002.log contradicts the committed entries in"), "{report}");
     assert!(!target.exists());
     let empty = tempfile::tempdir().unwrap();
     let flags = ["--data-dir".as_ref(), target.as_ref(), "--from-wal-dir".as_ref(), empty.path().as_ref()];
@@ -183,6 +183,31 @@ async fn recover_replays_no_later_segment_that_overlaps_the_members_own() {
     fs::remove_file(&segment).unwrap();
     let (is_done, report) = recover();
     assert!(is_done && report.contains("revision 51, 50 keys"), "{report}");
+}
+
+/// The segment that the watermark names is gone, so only the indexes show that the WAL is foreign.
+#[tokio::test]
+async fn recover_names_the_wal_directory_whose_entries_contradict_the_watermark() {
+    let roots = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let mut other = start_member(roots[0].path()).await;
+    for number in 0..50 {
+        other.client().put(&format!("other/{number}"), "other").await;
+    }
+    other.stop().await;
+    let mut member = start_member(roots[1].path()).await;
+    fill_a_segment(&member).await;
+    member.stop().await;
+    for segment in wal_files(&member, "log") {
+        fs::remove_file(segment).unwrap();
+    }
+    let wal_dir = member.data.join("member/log");
+    fs::copy(&wal_files(&other, "log")[0], wal_dir.join("0000000001.log")).unwrap();
+
+    let target = roots[1].path().join("new");
+    let (is_done, report) = run_offline_tool(&member, &["recover"], &["--data-dir".as_ref(), target.as_ref()]);
+    let expected = format!("contradicts the committed entries in {}. ", wal_dir.display());
+    assert!(!is_done && report.contains(&expected), "{report}");
+    assert!(!target.exists());
 }
 
 /// A deposed leader's entries remain if the segment with their truncation is lost.
