@@ -3,9 +3,11 @@
 //!
 //! It loads the newest intact state and replays the WAL up to
 //! the first gap. Entries after a gap are discarded, because a put would get a different revision
-//! and a transaction could have a different outcome.
+//! and a transaction could have a different outcome. So are entries before it that a lost truncation
+//! may have removed.
 //! If that ends before the manifest, it starts from what is left of the data files instead.
 
+use std::collections::btree_map::Entry;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,16 +18,16 @@ use crate::bootstrap::restore::{self, LogSuffix};
 use crate::bootstrap::{etcd_lineage, identity, recover};
 use crate::config::Config;
 use crate::persist::applied_state::{AppliedState, LoadedState};
-use crate::persist::raft_format;
 use crate::persist::raft_types::LogId;
 use crate::persist::snapshot::StateView;
+use crate::persist::{raft_format, wal_entry};
 use crate::raft::force_new_cluster;
 use crate::state::meta::Meta;
 use crate::storage::data_dir::{self, DataDir, RestoreClaim};
 use crate::storage::data_file::{DataFiles, is_data_loss};
 use crate::storage::fs::{Disk, RealDisk};
 use crate::storage::wal::salvage::{SalvageResult, find_foreign_segment, salvage};
-use crate::storage::wal::{self, Wal};
+use crate::storage::wal::{self, LogEntry, Wal};
 
 const FOREIGN_ADVICE: &str = "A replay could mix in another cluster's writes. Move every segment that was copied in \
                               out of that directory. If in doubt, move all segments out of it";
@@ -119,15 +121,28 @@ fn read_intact(config: &Config, dir: DataDir, data_dir: &Path) -> Result<(StateV
     let synced =
         wal.apply_watermark(&**dir.disk(), &recover::watermark_path(dir)).map_err(|error| to_message(&error))?;
     let commit_index = |hint: &[u8]| raft_format::decode::<LogId>(hint).ok().map(|id| id.index);
-    wal.remove_doubtful_entries(commit_index).map_err(|file| {
+    let doubtful = wal.resolve_gaps(commit_index).map_err(|file| {
         format!("{} contradicts the committed entries in {}. {FOREIGN_ADVICE}", file.display(), dir.wal_dir().display())
     })?;
-    let SalvageResult { mut entries, undecryptable, last_index, corruption: mut wal_corruptions, .. } = wal;
+    let SalvageResult {
+        mut entries,
+        undecryptable,
+        last_index,
+        has_unreadable_tail,
+        corruption: mut wal_corruptions,
+        ..
+    } = wal;
+    let member_id = identity::load_ids(dir).ok().flatten().map(|(member_id, _)| member_id);
     let mut replay = |state: &mut LoadedState, mut losses: Option<&mut damaged_files::Losses>| {
         // Terms never decrease in a Raft log, so a later leader has replaced these entries.
         let term = state.applied_state.log_id.map_or(0, |id| id.leader_id.term);
         entries.retain(|_, entry| entry.term >= term);
-        while let Some(entry) = entries.remove(&next_index(&state.applied_state)) {
+        while let Entry::Occupied(entry) = entries.entry(next_index(&state.applied_state)) {
+            let is_doubtful = doubtful.iter().any(|range| range.contains(entry.key()));
+            if is_doubtful && !commits_alone(member_id, &state.applied_state, entry.get()) {
+                break;
+            }
+            let entry = entry.remove();
             if let Some(losses) = &mut losses {
                 losses.observe(&entry, &state.applied_state).map_err(|error| to_message(&error))?;
             }
@@ -169,11 +184,17 @@ fn read_intact(config: &Config, dir: DataDir, data_dir: &Path) -> Result<(StateV
         keys,
         index: applied.index,
         lost,
-        is_wal_end_known: synced.is_some() && (is_wal_intact || last_index >= synced),
+        is_wal_end_known: synced.is_some() && !has_unreadable_tail && (is_wal_intact || last_index >= synced),
         corruptions,
         lost_records,
     };
     Ok((StateView { applied_state, meta, view: store.view() }, report))
+}
+
+/// Returns true if the member is the only voter for `entry`, which follows `applied_state`. No other
+/// leader can replace such an entry.
+fn commits_alone(member_id: Option<u64>, applied_state: &AppliedState, entry: &LogEntry) -> bool {
+    member_id.is_some_and(|id| applied_state.membership.voter_ids().eq([id])) && !wal_entry::is_membership(entry)
 }
 
 /// Returns the error that startup would report for a WAL whose remaining records are all readable.

@@ -33,6 +33,11 @@ pub(crate) fn is_proposal(entry: &LogEntry) -> bool {
     entry.kind == KIND_PROPOSAL
 }
 
+/// Returns true if `entry` changes the membership.
+pub(crate) fn is_membership(entry: &LogEntry) -> bool {
+    entry.kind == KIND_MEMBERSHIP
+}
+
 /// Decodes a WAL entry. Fails with `InvalidData` if it is malformed.
 pub(crate) fn from_wal_entry(entry: LogEntry) -> io::Result<Entry> {
     let payload: Payload = match entry.kind {

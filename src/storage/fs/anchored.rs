@@ -34,7 +34,8 @@ impl AnchoredDisk {
     }
 
     /// Allows changes below `scope` only while `dir` is the directory that it is now. Does nothing if
-    /// `dir` is missing. The caller keeps `dir` open, so that its inode number is not reused.
+    /// `dir` is missing. The caller keeps `dir` or a file in it open, so that its inode number is not
+    /// reused.
     pub fn anchor(&mut self, scope: &Path, dir: &Path) -> io::Result<()> {
         if let Some(identity) = self.identity(dir)? {
             self.anchors.push(Anchor { scope: scope.to_owned(), dir: dir.to_owned(), identity });

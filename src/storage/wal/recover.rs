@@ -280,10 +280,7 @@ fn open_segment(disk: &dyn Disk, dir: &Path, number: u32, cipher: Option<&Cipher
         Err(HeaderError::Format(found)) => return Err(Error::Format { file: path, found }),
         Err(HeaderError::Corrupt) => {
             let bytes = read_sparse(&*file, len).map_err(read_error(&path, 0))?;
-            // Stale records in a recycled file refer to lower segment numbers.
-            let durable_positions = probe_records(&bytes, FIRST_OFFSET as usize, None);
-            let has_acknowledged = durable_positions.iter().any(|durable| *durable > Position::new(number, 0));
-            if has_acknowledged || len < SEGMENT_HEADER_BYTES as u64 {
+            if has_acknowledged_records(&bytes, number) || len < SEGMENT_HEADER_BYTES as u64 {
                 return Err(corrupt_at(&path, 0, HeaderError::Corrupt.to_string()));
             }
             return Ok(OpenOutcome::NoHeader(path));
@@ -336,6 +333,12 @@ fn read_full(file: &dyn File, len: u64, bytes: SegmentBuf) -> io::Result<Segment
     let read = file.read_at(0, &mut bytes)?;
     bytes.truncate(read);
     Ok(bytes)
+}
+
+/// Returns true if the contents of segment `number` show, without its header, that it was synced.
+pub(super) fn has_acknowledged_records(bytes: &[u8], number: u32) -> bool {
+    // Stale records in a recycled file refer to lower segment numbers.
+    probe_records(bytes, FIRST_OFFSET as usize, None).iter().any(|durable| *durable > Position::new(number, 0))
 }
 
 /// Probes every aligned offset from `from` on for a valid record, and returns the `durable` field
@@ -728,7 +731,7 @@ impl Replay {
         if self.index.first() > needed_from {
             let oldest = &segments[0];
             let missing = oldest.path.with_file_name(format!("{:010}.{LOG}", oldest.number().saturating_sub(1)));
-            let reason = format!("the file is missing; it held entries {} to {}", needed_from, self.index.first() - 1);
+            let reason = format!("the file is missing; it held the entries up to {}", self.index.first() - 1);
             return Err(corrupt_at(&missing, 0, reason));
         }
         self.index.purge_before(needed_from);

@@ -3,12 +3,21 @@
 //!
 //! Salvage is read-only and gives no guarantee of completeness. To append to a WAL, open it
 //! normally.
+//!
+//! A gap in the records may hide a truncation. The intact entries before it would then be a deposed
+//! leader's, which never committed. Such an entry is in doubt unless one of these clears it:
+//!
+//! - A commit hint before the gap covers it. A later hint may be about its replacement.
+//! - The first entry after the gap has the term of the last entry before it. Both are then from the
+//!   log of one leader, which never replaces its own entries.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
+use super::recover::has_acknowledged_records;
 use super::segment::{self, FIRST_OFFSET, LOG, Segment};
 use super::watermark::Watermark;
 use super::{Error, LogEntry, io_error};
@@ -30,25 +39,32 @@ pub struct SalvageResult {
     pub last_index: Option<u64>,
     /// Descriptions of the unreadable regions within the WAL.
     pub corruption: Vec<String>,
-    /// The truncations that are evident, although their records are missing.
-    pub(super) lost_truncations: Vec<LostTruncation>,
+    /// True if a segment that was in use, but has lost its header, follows the last record.
+    pub has_unreadable_tail: bool,
+    /// The gaps that may hide a truncation.
+    pub(super) gaps: Vec<Gap>,
+    /// True if no entry has followed the last of `gaps` yet.
+    is_gap_open: bool,
     /// The index that the next entry has, according to the records read so far.
     next_index: u64,
+    /// The term of the last entry so far.
+    term: u64,
     /// The last commit hint so far.
     committed: Option<Bytes>,
     /// The position after the last record so far.
     end: Position,
 }
 
-/// A place where the WAL continues before the end of its entries, without a truncation record.
+/// A place where records are missing between two entries, or after the last one.
 #[derive(Debug)]
-pub(super) struct LostTruncation {
-    /// The file that shows the overlap.
-    file: PathBuf,
-    /// The index at which the WAL continues. The truncation was at this index or an earlier one.
-    next_index: u64,
-    /// The last commit hint before the overlap.
+pub(super) struct Gap {
+    /// The last commit hint before the gap.
     committed: Option<Bytes>,
+    /// The entries below this index precede the gap, and have not been truncated since.
+    next_index: u64,
+    /// Set if the WAL continues before the end of its entries, which proves a truncation. Holds the
+    /// file that shows this, and the index at which it continues.
+    pub(super) overlap: Option<(PathBuf, u64)>,
 }
 
 /// Reads all intact entries from index `from` on. Blocks.
@@ -76,7 +92,14 @@ pub fn salvage(disk: &dyn Disk, dir: &Path, from: u64, cipher: Option<&Cipher>) 
                 let key = cipher.and_then(|cipher| cipher.key(header.key));
                 result.read_segment(&Segment { header, path, file, key }, bytes, from);
             }
-            Err(error) => result.corruption.push(format!("{}: {error}", path.display())),
+            Err(error) => {
+                result.corruption.push(format!("{}: {error}", path.display()));
+                // After a power failure, the watermark may be too old to show this loss.
+                if has_acknowledged_records(&bytes, number) {
+                    result.open_gap();
+                    result.has_unreadable_tail = true;
+                }
+            }
         }
     }
     Ok(result)
@@ -105,7 +128,7 @@ fn segment_number(name: &str) -> Option<u32> {
 }
 
 impl SalvageResult {
-    /// Notes a truncation that only the watermark file shows. Returns the last index that the WAL
+    /// Notes a lost tail, which only the watermark file shows. Returns the last index that the WAL
     /// held durably, according to that file.
     ///
     /// # Errors
@@ -115,26 +138,31 @@ impl SalvageResult {
             return Ok(None);
         };
         if watermark.end > self.end {
+            self.open_gap();
             self.continue_at(watermark.next_index, path);
         }
         Ok(watermark.next_index.checked_sub(1))
     }
 
-    /// Removes the entries that a lost truncation may have replaced, which are all that were not
-    /// known to be committed. `commit_index` decodes a commit hint.
+    /// Removes the entries in doubt where a truncation is proven. Returns the indexes of the other
+    /// entries in doubt, which the caller may have reason to trust. `commit_index` decodes a commit
+    /// hint.
     ///
     /// # Errors
     /// Returns the file that overlaps committed entries. No truncation removes those, so the files
     /// are from different WALs.
-    pub fn remove_doubtful_entries(&mut self, commit_index: impl Fn(&[u8]) -> Option<u64>) -> Result<(), PathBuf> {
-        for LostTruncation { file, next_index, committed } in self.lost_truncations.drain(..) {
+    pub fn resolve_gaps(&mut self, commit_index: impl Fn(&[u8]) -> Option<u64>) -> Result<Vec<Range<u64>>, PathBuf> {
+        let mut doubtful = Vec::new();
+        for Gap { committed, next_index, overlap } in self.gaps.drain(..) {
             let first = committed.and_then(|hint| commit_index(&hint)).map_or(0, |index| index.saturating_add(1));
-            if next_index < first {
-                return Err(file);
+            match overlap {
+                Some((file, index)) if index < first => return Err(file),
+                Some(_) => self.entries.retain(|index, _| !(first..next_index).contains(index)),
+                // Entry 0 is the initial membership, which no leader replaces.
+                None => doubtful.push(first.max(1)..next_index),
             }
-            self.entries.retain(|index, _| !(first..next_index).contains(index));
         }
-        Ok(())
+        Ok(doubtful)
     }
 
     fn read_segment(&mut self, segment: &Segment, mut bytes: Vec<u8>, from: u64) {
@@ -153,6 +181,10 @@ impl SalvageResult {
             if let Some(begin) = corrupt_from.take() {
                 self.corruption.push(format!("{}: bytes {begin} to {}", path.display(), offset - 1));
             }
+            // A start record has its predecessor's position in its payload.
+            if record.kind != Kind::Start && self.end != Position::new(header.segment, offset as u32) {
+                self.open_gap();
+            }
             if let Err(reason) = self.apply_record(segment, &record, from) {
                 // A missing key gives the same error for every entry, so report it once.
                 let reason = format!("{}: {reason}", path.display());
@@ -162,6 +194,7 @@ impl SalvageResult {
             }
             offset = header.next_offset(offset + record.bytes());
             self.end = Position::new(header.segment, offset as u32);
+            self.has_unreadable_tail = false;
         }
     }
 
@@ -169,6 +202,10 @@ impl SalvageResult {
         match record.kind {
             Kind::Entry => {
                 self.continue_at(record.index, &segment.path);
+                if std::mem::take(&mut self.is_gap_open) && record.term == self.term {
+                    self.gaps.pop_if(|gap| gap.overlap.is_none());
+                }
+                self.term = record.term;
                 self.last_index = Some(record.index);
                 self.next_index = record.index.saturating_add(1);
                 if record.index >= from {
@@ -181,24 +218,38 @@ impl SalvageResult {
                 }
             }
             Kind::Truncate => self.truncate(record.index),
-            // The start index reveals truncations that were recorded in a missing segment.
             Kind::Start => {
                 if let Some(start) = StreamState::decode(record) {
+                    if start.previous_end != self.end {
+                        self.open_gap();
+                    }
                     self.continue_at(start.next_index, &segment.path);
                     self.committed = start.committed;
                 }
             }
+            // A snapshot from the leader replaces a shorter log without a truncation.
+            Kind::Purge if record.index >= self.next_index => self.open_gap(),
             Kind::Committed => self.committed = Some(Bytes::copy_from_slice(record.payload)),
             Kind::Vote | Kind::Purge | Kind::Durable | Kind::TailPage => {}
         }
         Ok(())
     }
 
+    /// Notes that records are missing here. Gaps without an entry between them count as one.
+    fn open_gap(&mut self) {
+        if !self.is_gap_open && self.next_index > 0 {
+            self.is_gap_open = true;
+            self.gaps.push(Gap { committed: self.committed.clone(), next_index: self.next_index, overlap: None });
+        }
+    }
+
     /// Notes that `file` gives the next entry the index `next_index`.
     fn continue_at(&mut self, next_index: u64, file: &Path) {
         if next_index < self.next_index {
-            let committed = self.committed.clone();
-            self.lost_truncations.push(LostTruncation { file: file.to_owned(), next_index, committed });
+            self.open_gap();
+            if let Some(gap) = self.gaps.last_mut() {
+                gap.overlap = Some((file.to_owned(), next_index));
+            }
             self.last_index = None;
             self.truncate(next_index);
         }
@@ -208,5 +259,8 @@ impl SalvageResult {
         self.entries.split_off(&from);
         self.undecryptable.split_off(&from);
         self.next_index = self.next_index.min(from);
+        for gap in &mut self.gaps {
+            gap.next_index = gap.next_index.min(from);
+        }
     }
 }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use kelson::internal::base::clock::Clock;
 use kelson::internal::storage::fs::RealDisk;
 use kelson::internal::storage::wal::{LogEntry, Wal, WalOptions};
-use test_support::member::Member;
+use test_support::member::{Member, start_all};
 use tokio::sync::oneshot;
 
 use crate::helpers::KELSON;
@@ -229,6 +229,62 @@ async fn recover_replays_no_entry_of_an_older_term_than_the_state() {
     let target = root.path().join("new");
     let (is_done, report) = run_offline_tool(&member, &["recover"], &["--data-dir".as_ref(), target.as_ref()]);
     assert!(is_done && report.contains(&format!("up to WAL entry {last_index}\n")), "{report}");
+}
+
+/// Appends three entries to the WAL of a stopped member, and corrupts the second. The third is
+/// `later_terms` terms newer. Returns how many of them `recover` replays.
+async fn replayed_before_a_gap(member: &Member, later_terms: u64) -> u64 {
+    let copy = tempfile::tempdir().unwrap();
+    let source = copy.path().join("source");
+    assert!(Command::new("cp").arg("-R").arg(&member.data).arg(&source).status().unwrap().success());
+    let options = WalOptions::new(Clock::system());
+    let (wal, state) = Wal::open(Arc::new(RealDisk), &source.join("member/log"), options).unwrap();
+    let (last_index, term) = state.last.unwrap();
+    let blank = |offset, term, payload: &[u8]| LogEntry {
+        index: last_index + offset,
+        term,
+        kind: 0,
+        payload: Bytes::copy_from_slice(payload),
+    };
+    let padding = [b'#'; 20_000];
+    let entries = vec![blank(1, term, b""), blank(2, term, &padding), blank(3, term + later_terms, b"")];
+    let (sender, receiver) = oneshot::channel();
+    wal.append(entries, Box::new(move |result| sender.send(result).unwrap()));
+    receiver.await.unwrap().unwrap();
+    drop(wal);
+    let segment = source.join("member/log/0000000001.log");
+    let mut bytes = fs::read(&segment).unwrap();
+    let start = bytes.windows(100).position(|window| window == &padding[..100]).unwrap();
+    bytes[start + 10_000] = 0;
+    fs::write(&segment, bytes).unwrap();
+
+    let mut command = Command::new(KELSON);
+    let output = command.arg("recover").arg(&source).arg("--data-dir").arg(copy.path().join("new")).output().unwrap();
+    let report = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(report.contains("LOST: every revision from 3 onward"), "{report}");
+    (0..=3).find(|count| report.contains(&format!("up to WAL entry {}\n", last_index + count))).expect(&report)
+}
+
+#[tokio::test]
+async fn recover_distrusts_uncommitted_entries_before_a_gap_in_which_the_leader_changed() {
+    let root = tempfile::tempdir().unwrap();
+    let mut members = ["a", "b"].map(|name| Member::new(KELSON, root.path(), name));
+    start_all(&mut members).await;
+    members[0].client().put("key", "acknowledged").await;
+    for member in &mut members {
+        member.stop().await;
+    }
+    assert_eq!(replayed_before_a_gap(&members[0], 0).await, 1);
+    assert_eq!(replayed_before_a_gap(&members[0], 1).await, 0);
+}
+
+#[tokio::test]
+async fn recover_trusts_every_entry_of_the_only_voter_before_a_gap() {
+    let root = tempfile::tempdir().unwrap();
+    let mut member = start_member(root.path()).await;
+    member.client().put("key", "acknowledged").await;
+    member.stop().await;
+    assert_eq!(replayed_before_a_gap(&member, 1).await, 1);
 }
 
 #[tokio::test]

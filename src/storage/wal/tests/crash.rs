@@ -116,9 +116,9 @@ impl History {
         // `kelson recover` must not distrust a member's own WAL, unless a torn write has lost a record.
         if let Ok(salvaged) = salvage::salvage(disk, dir(), u64::MAX, None)
             && salvaged.corruption.is_empty()
-            && !salvaged.lost_truncations.is_empty()
+            && salvaged.gaps.iter().any(|gap| gap.overlap.is_some())
         {
-            return Err(format!("the WAL overlaps itself: {:?}", salvaged.lost_truncations));
+            return Err(format!("the WAL overlaps itself: {:?}", salvaged.gaps));
         }
         let (wal, recovered) = open_with(disk, options.clone()).map_err(|error| error.to_string())?;
         let actual = Model {

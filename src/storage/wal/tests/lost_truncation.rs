@@ -8,7 +8,7 @@ const LAST_COMMITTED: u64 = 4;
 
 /// Writes a WAL whose entries from index 5 on are replaced by `replacements` entries of term 2. The
 /// first segment ends with entries of term 1, and the second has the truncation. The commit hint
-/// before it names entry `hint`.
+/// before it names entry `hint`, and each replacement is followed by its own hint.
 fn truncated_wal(replacements: u64, hint: u64) -> SimDisk {
     let disk = new_disk();
     let (wal, _) = open_with(&disk, with_watermark()).unwrap();
@@ -22,15 +22,17 @@ fn truncated_wal(replacements: u64, hint: u64) -> SimDisk {
     wait(|done| wal.truncate_after(Some(LAST_COMMITTED), done)).unwrap();
     for index in (LAST_COMMITTED + 1..).take(replacements as usize) {
         append(&wal, vec![entry(index, 2, 2_000)]).unwrap();
+        wal.save_committed(index.to_string().into());
     }
     disk
 }
 
-/// Returns the indexes of the salvaged entries of term 1, and the number of later entries.
+/// Returns the indexes of the trusted entries of term 1, and the number of later ones.
 fn salvaged(disk: &SimDisk) -> Result<(Vec<u64>, usize), PathBuf> {
     let mut result = salvage::salvage(disk, dir(), 0, None).unwrap();
     result.apply_watermark(disk, Path::new(WATERMARK)).unwrap();
-    result.remove_doubtful_entries(|hint| str::from_utf8(hint).ok()?.parse().ok())?;
+    let doubtful = result.resolve_gaps(|hint| str::from_utf8(hint).ok()?.parse().ok())?;
+    result.entries.retain(|index, _| !doubtful.iter().any(|range| range.contains(index)));
     let (old, new): (Vec<_>, Vec<_>) = result.entries.values().partition(|entry| entry.term == 1);
     Ok((old.iter().map(|entry| entry.index).collect(), new.len()))
 }
@@ -70,6 +72,69 @@ fn next_entry_reveals_a_truncation_in_a_corrupt_page() {
     bytes[first_replacement - 100..first_replacement + 4].fill(0xff);
     disk.open(&segment_path(2), OpenMode::Write).unwrap().write_at(0, &bytes).unwrap();
     assert_eq!(salvaged(&disk), Ok((committed(), 4)));
+}
+
+/// Stale entries and replacements have every relation of lengths here, and so have the hints.
+#[test]
+fn no_lost_page_or_segment_revives_a_truncated_entry() {
+    for replacements in [1, 4, 15, 150] {
+        let disk = truncated_wal(replacements, LAST_COMMITTED);
+        let path = segment_path(2);
+        let intact = fs::read(&disk, &path).unwrap();
+        let file = disk.open(&path, OpenMode::Write).unwrap();
+        let assert_no_revival = |damage: String| {
+            assert_eq!(salvaged(&disk).unwrap().0, committed(), "{replacements} replacements, {damage}");
+        };
+        for offset in (0..intact.len()).step_by(512) {
+            file.write_at(offset as u64, &[0; 512]).unwrap();
+            assert_no_revival(format!("sector at {offset}"));
+            file.write_at(0, &intact).unwrap();
+        }
+        let mut number = 2;
+        while disk.remove(&segment_path(number)).is_ok() {
+            assert_no_revival(format!("segments 2 to {number}"));
+            number += 1;
+        }
+    }
+}
+
+/// After a power failure, the watermark is only a lower bound.
+#[test]
+fn records_behind_a_lost_header_reveal_a_gap_without_the_watermark() {
+    let disk = truncated_wal(3, LAST_COMMITTED);
+    disk.remove(Path::new(WATERMARK)).unwrap();
+    disk.open(&segment_path(2), OpenMode::Write).unwrap().write_at(0, &[0; 512]).unwrap();
+    assert_eq!(salvaged(&disk), Ok((committed(), 0)));
+    assert!(salvage::salvage(&disk, dir(), 0, None).unwrap().has_unreadable_tail);
+}
+
+#[test]
+fn initial_entry_needs_no_commit_hint() {
+    let disk = new_disk();
+    let (wal, _) = open_with(&disk, with_watermark()).unwrap();
+    let mut next_index = 0;
+    while disk.kind(&segment_path(2)).unwrap().is_none() {
+        append(&wal, vec![entry(next_index, 1, 1_000)]).unwrap();
+        next_index += 1;
+    }
+    append(&wal, vec![entry(next_index, 1, 2_000)]).unwrap();
+    disk.remove(&segment_path(2)).unwrap();
+    assert_eq!(salvaged(&disk), Ok((vec![0], 0)));
+}
+
+#[test]
+fn gap_within_one_term_leaves_the_earlier_entries_trusted() {
+    let disk = new_disk();
+    let (wal, _) = open_with(&disk, with_watermark()).unwrap();
+    let mut count = 0;
+    while disk.kind(&segment_path(5)).unwrap().is_none() {
+        append(&wal, vec![entry(count, 1, 1_000)]).unwrap();
+        count += 1;
+    }
+    drop(wal);
+    assert_eq!(salvaged(&disk), Ok(((0..count).collect(), 0)));
+    disk.remove(&segment_path(2)).unwrap();
+    assert_eq!(salvaged(&disk).unwrap().0[..3], [0, 1, 2]);
 }
 
 #[test]
