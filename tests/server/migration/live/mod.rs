@@ -64,6 +64,14 @@ async fn key_count(client: &StoreClient) -> i64 {
     client.all_at(0).await.unwrap().count
 }
 
+async fn scrape(url: &str, metric: &str) -> Option<i64> {
+    let mut stream = TcpStream::connect(url.strip_prefix("http://")?).await.ok()?;
+    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.ok()?;
+    let mut page = String::new();
+    stream.read_to_string(&mut page).await.ok()?;
+    page.lines().find_map(|line| line.strip_prefix(&format!("{metric} "))?.parse().ok())
+}
+
 /// A running `kelson migrate`, killed on drop.
 struct Migration {
     child: Child,
@@ -98,11 +106,7 @@ impl Migration {
     }
 
     async fn metric(&self, name: &str) -> Option<i64> {
-        let mut stream = TcpStream::connect(self.metrics_url.strip_prefix("http://")?).await.ok()?;
-        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.ok()?;
-        let mut page = String::new();
-        stream.read_to_string(&mut page).await.ok()?;
-        page.lines().find_map(|line| line.strip_prefix(&format!("kelson_standby_{name} "))?.parse().ok())
+        scrape(&self.metrics_url, &format!("kelson_standby_{name}")).await
     }
 
     async fn wait_until_verified(&self, revision: i64) {

@@ -3,6 +3,7 @@
 use futures_util::future::join_all;
 use kelson::internal::api::grpc::authn::REPLICA;
 use kelson::internal::storage::etcd_snapshot::SnapshotReader;
+use test_support::member::start_all;
 
 use super::*;
 use crate::helpers::processes::stderr_of_failure;
@@ -94,6 +95,32 @@ async fn leases_expire_on_an_etcd_that_is_the_target_by_mistake() {
     grant(&client, 7, 3).await;
     client.put("/leased", b"", 7).await;
     until("the expiry", || async { key_count(&client).await == 1 }).await;
+}
+
+/// etcd renews no lease for `kelson migrate` while its leader hashes.
+#[tokio::test]
+async fn only_the_followers_of_an_etcd_copy_are_hashed() {
+    let Some(etcd_tools) = etcd_dir() else { return };
+    let scratch = Scratch::new();
+    let source = start_source(Path::new(KELSON), &scratch).await;
+    let root = tempfile::tempdir().unwrap();
+    // A long election timeout keeps the leader in place on a busy machine.
+    let new_member = |name| Member::new(etcd_tools.join("etcd"), root.path(), name);
+    let mut copies = ["a", "b", "c"].map(|name| new_member(name).with_flags(&["--election-timeout=10000"]));
+    start_all(&mut copies).await;
+    let revision = copies[0].connect().await.put("/first", b"1", 0).await;
+    let endpoints = copies.each_ref().map(|copy| copy.client_url.as_str()).join(",");
+    let migration = Migration::start(&scratch, &source.client_url, &endpoints, &[]);
+    migration.wait_until_verified(revision).await;
+
+    for copy in &copies {
+        let hashes = async || scrape(&copy.client_url, "etcd_mvcc_hash_rev_duration_seconds_count").await.unwrap();
+        if scrape(&copy.client_url, "etcd_server_is_leader").await.unwrap() == 1 {
+            assert_eq!(hashes().await, 0, "the leader was hashed");
+        } else {
+            until("a follower's hash", || async { hashes().await > 0 }).await;
+        }
+    }
 }
 
 #[tokio::test]

@@ -76,7 +76,7 @@ pub trait Target {
     /// Returns a reader of the target.
     fn reader(&self) -> Reader;
 
-    /// Returns a reader for each copy of the data that the target keeps.
+    /// Returns a reader for each of the target's copies of the data that is compared.
     fn copies(&self) -> BoxFuture<'static, Result<Vec<Reader>>>;
 }
 

@@ -53,9 +53,14 @@ impl fmt::Display for Verified {
 }
 
 impl Reader {
-    /// Returns a reader for each member of `cluster` that responds.
+    /// Returns a reader for each member of `cluster` that responds, except for an etcd leader that
+    /// has a follower. It would renew no lease while it hashes, and an expiry ruins the copy.
     pub async fn members(cluster: Cluster) -> Result<Vec<Self>> {
-        Ok(cluster.survey(MEMBER_GRACE).await?.into_iter().map(|(member, _)| Self::Member(member)).collect())
+        let mut members = cluster.survey(MEMBER_GRACE).await?;
+        if members.iter().any(|(_, status)| !status.is_leader()) {
+            members.retain(|(_, status)| !status.is_leader() || status.is_replica.is_some());
+        }
+        Ok(members.into_iter().map(|(member, _)| Self::Member(member)).collect())
     }
 
     fn name(&self) -> &str {
