@@ -18,8 +18,6 @@ use rustls::{ClientConfig, ClientConnection, NamedGroup, RootCertStore, StreamOw
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Identifies the provider of a handshake: ring has no post-quantum key exchange.
-const EXPECTED_GROUP: NamedGroup = if cfg!(feature = "ring") { NamedGroup::X25519 } else { NamedGroup::X25519MLKEM768 };
 
 #[expect(deprecated, reason = "hosts that use the default provider must keep working")]
 #[tokio::main(flavor = "current_thread")]
@@ -96,6 +94,8 @@ fn check_health(endpoint: &str, tls: ClientConfig) -> Result<()> {
     let mut status = String::new();
     BufReader::new(&mut stream).read_line(&mut status)?;
     assert_eq!(status, "HTTP/1.1 200 OK\r\n");
-    assert_eq!(stream.conn.negotiated_key_exchange_group().map(|group| group.name()), Some(EXPECTED_GROUP));
+    // This identifies the provider of the handshake: ring has no post-quantum key exchange.
+    let group = stream.conn.negotiated_key_exchange_group().ok_or("no key exchange")?.name();
+    assert_eq!(group == NamedGroup::X25519MLKEM768, !cfg!(feature = "ring"), "{group:?}");
     Ok(())
 }
