@@ -237,9 +237,13 @@ async fn replayed_before_a_gap(member: &Member, later_terms: u64) -> u64 {
     let copy = tempfile::tempdir().unwrap();
     let source = copy.path().join("source");
     assert!(Command::new("cp").arg("-R").arg(&member.data).arg(&source).status().unwrap().success());
-    let options = WalOptions::new(Clock::system());
-    let (wal, state) = Wal::open(Arc::new(RealDisk), &source.join("member/log"), options).unwrap();
+    let open = || Wal::open(Arc::new(RealDisk), &source.join("member/log"), WalOptions::new(Clock::system())).unwrap();
+    let (wal, state) = open();
     let (last_index, term) = state.last.unwrap();
+    // A leadership transfer during the stop can leave the last entry without a commit hint.
+    wal.save_committed(format!(r#"{{"leader_id":{term},"index":{last_index}}}"#).into());
+    drop(wal);
+    let (wal, _) = open();
     let blank = |offset, term, payload: &[u8]| LogEntry {
         index: last_index + offset,
         term,

@@ -74,7 +74,7 @@ fn next_entry_reveals_a_truncation_in_a_corrupt_page() {
     assert_eq!(salvaged(&disk), Ok((committed(), 4)));
 }
 
-/// Stale entries and replacements have every relation of lengths here, and so have the hints.
+/// With many replacements, the WAL continues after the end of the stale entries, without an overlap.
 #[test]
 fn no_lost_page_or_segment_revives_a_truncated_entry() {
     for replacements in [1, 4, 15, 150] {
