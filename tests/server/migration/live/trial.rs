@@ -113,13 +113,45 @@ async fn only_the_followers_of_an_etcd_copy_are_hashed() {
     let migration = Migration::start(&scratch, &source.client_url, &endpoints, &[]);
     migration.wait_until_verified(revision).await;
 
+    let mut followers = Vec::new();
     for copy in &copies {
         let hashes = async || scrape(&copy.client_url, "etcd_mvcc_hash_rev_duration_seconds_count").await.unwrap();
         if scrape(&copy.client_url, "etcd_server_is_leader").await.unwrap() == 1 {
             assert_eq!(hashes().await, 0, "the leader was hashed");
         } else {
             until("a follower's hash", || async { hashes().await > 0 }).await;
+            followers.push(copy.client_url.as_str());
         }
+    }
+
+    drop(migration);
+    let summary = stdout_of(KELSON, &["migrate", "--from", &source.client_url, "--to", &endpoints, "--finish"]);
+    let leader = endpoints.split(',').find(|endpoint| !followers.contains(endpoint)).unwrap();
+    let omitted = summary.split_once("(not compared: ").expect(&summary).1;
+    assert!(omitted.contains(leader), "{summary}");
+}
+
+/// A follower that is still busy with an abandoned hash accepts connections, and does not respond.
+#[tokio::test]
+async fn an_etcd_leader_is_not_hashed_while_another_endpoint_is_silent() {
+    let Some(etcd_tools) = etcd_dir() else { return };
+    let etcd = etcd_tools.join("etcd");
+    for is_source in [false, true] {
+        let scratch = Scratch::new();
+        let source = start_source(if is_source { &etcd } else { Path::new(KELSON) }, &scratch).await;
+        let copy = Member::on_data_dir(&etcd, scratch.path("copy")).started().await;
+        let revision = copy.connect().await.put("/first", b"1", 0).await;
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let silent_url = format!("http://{}", silent.local_addr().unwrap());
+        let leader = if is_source { &source } else { &copy };
+        let both = format!("{},{silent_url}", leader.client_url);
+        let (from, to) = if is_source { (&both, &copy.client_url) } else { (&source.client_url, &both) };
+        let migration = Migration::start(&scratch, from, to, &[]);
+        migration.wait_for_log("waiting for a follower").await;
+        assert_eq!(scrape(&leader.client_url, "etcd_mvcc_hash_rev_duration_seconds_count").await, Some(0));
+
+        drop(silent);
+        migration.wait_until_verified(revision).await;
     }
 }
 

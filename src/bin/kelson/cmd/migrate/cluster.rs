@@ -7,18 +7,26 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use kelson::internal::base::clock::Clock;
 use kelson::proto::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
 use tonic::metadata::MetadataValue;
 
 use super::connection::{Connection, MemberStatus};
 use super::error::{Error, Result};
+use crate::args::print_stderr;
 use crate::client::dial::REAL_MEMBERS;
 use crate::client::session::Source;
 
 /// Time for which [`Cluster::connect`] waits for the leader once another member has responded.
 const LEADER_GRACE: Duration = Duration::from_millis(200);
 const OUTAGE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Time for which [`Cluster::survey_for_hash`] waits for a silent follower. It covers etcd's hash of
+/// 8 GB.
+const HASHING_FOLLOWER_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// The members that have responded, in the order of the endpoints.
+type Responses = Vec<(Connection, MemberStatus)>;
 
 /// The endpoints of a cluster. There is at least one.
 #[derive(Clone)]
@@ -64,7 +72,31 @@ impl Cluster {
 
     /// Connects to every member that has a quorum and responds within `grace` of the first one.
     /// Returns at least one, in the order of the endpoints.
-    pub async fn survey(&self, grace: Duration) -> Result<Vec<(Connection, MemberStatus)>> {
+    pub async fn survey(&self, grace: Duration) -> Result<Responses> {
+        Ok(self.probe_all(grace).await?.0)
+    }
+
+    /// Like [`Cluster::survey`], but if only an etcd leader responds, it waits for the members that
+    /// are silent rather than down. etcd continues a hash after its call is cancelled, so they may
+    /// be busy with the previous comparison.
+    pub async fn survey_for_hash(&self, grace: Duration) -> Result<Responses> {
+        let clock = Clock::system();
+        let deadline = clock.now() + HASHING_FOLLOWER_TIMEOUT;
+        let mut has_reported = false;
+        loop {
+            let (found, silent_count) = self.probe_all(grace).await?;
+            let is_only_leader = found.iter().all(|(_, status)| status.is_etcd_leader());
+            if !is_only_leader || silent_count == 0 || clock.now() >= deadline {
+                return Ok(found);
+            }
+            if !std::mem::replace(&mut has_reported, true) {
+                print_stderr(&format!("the comparison is waiting for a follower of {self}, to spare the leader"));
+            }
+        }
+    }
+
+    /// Also returns the number of members that have neither responded nor failed.
+    async fn probe_all(&self, grace: Duration) -> Result<(Responses, usize)> {
         let mut probes: FuturesUnordered<_> = self.members.iter().cloned().map(probe).collect();
         let mut found = Vec::new();
         let mut failures = Vec::new();
@@ -75,7 +107,7 @@ impl Cluster {
                 None => return Err(Error::Unavailable(failures.join("; "))),
             }
         }
-        let others: Vec<_> = probes.take_until(tokio::time::sleep(grace)).collect().await;
+        let others: Vec<_> = probes.by_ref().take_until(tokio::time::sleep(grace)).collect().await;
         found.extend(others.into_iter().flatten());
         found.sort_by_key(|(found, _)| self.members.iter().position(|member| Arc::ptr_eq(member, &found.member)));
         let (first, first_status) = &found[0];
@@ -86,7 +118,7 @@ impl Cluster {
                 other.endpoint()
             )));
         }
-        Ok(found)
+        Ok((found, probes.len()))
     }
 }
 

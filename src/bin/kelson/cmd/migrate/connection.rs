@@ -64,6 +64,11 @@ impl MemberStatus {
         self.response.header.as_ref().is_some_and(|header| header.member_id == self.response.leader)
     }
 
+    /// Returns true if the member is the leader and has no replica mode, which every etcd lacks.
+    pub fn is_etcd_leader(&self) -> bool {
+        self.is_leader() && self.is_replica.is_none()
+    }
+
     /// Returns the major, minor and patch number of the member's version, or zeroes.
     pub fn version(&self) -> (u32, u32, u32) {
         let mut numbers = self.response.version.split(['.', '-', '+']).map(|part| part.parse().unwrap_or(0));

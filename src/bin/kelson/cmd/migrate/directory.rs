@@ -22,7 +22,7 @@ use super::follower::{REPORT_INTERVAL, Schedule};
 use super::progress::Progress;
 use super::target::{ENDED_LEASE_TTL_SECONDS, LeaseCheck, Target, require_not_ahead};
 use super::users::{Accounts, Fencing};
-use super::verify::Reader;
+use super::verify::{Copies, Reader};
 
 /// Interval between updates of the progress file.
 const PROGRESS_FILE_INTERVAL: Duration = Duration::from_secs(1);
@@ -231,7 +231,7 @@ impl Target for Directory {
         Reader::Local(Arc::new(self.store().view()))
     }
 
-    fn copies(&self) -> BoxFuture<'static, Result<Vec<Reader>>> {
-        ready(Ok(vec![self.reader()])).boxed()
+    fn copies(&self) -> BoxFuture<'static, Result<Copies>> {
+        ready(Ok(Copies { readers: vec![self.reader()], omitted: Vec::new() })).boxed()
     }
 }

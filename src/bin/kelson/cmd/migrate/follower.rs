@@ -208,7 +208,6 @@ impl<T: Target> Follower<T> {
             Work::Compared(result) => {
                 let Some(verified) = result? else { return Ok(()) };
                 self.owes_comparison = false;
-                self.verified = Some(verified);
                 let mut progress = self.progress.lock();
                 if progress.verified_revision == 0 {
                     self.reports.make_due();
@@ -216,6 +215,7 @@ impl<T: Target> Follower<T> {
                 progress.verified_revision = verified.revision;
                 progress.verified_unix_seconds = self.clock.unix_millis() / 1000;
                 progress.has_diverged = false;
+                self.verified = Some(verified);
                 Ok(())
             }
         }
@@ -292,7 +292,7 @@ impl<T: Target> Follower<T> {
         let goal = self.target.revision();
         self.verified = None;
         loop {
-            if let Some(verified) = self.verified.filter(|verified| verified.revision >= goal) {
+            if let Some(verified) = self.verified.clone().filter(|verified| verified.revision >= goal) {
                 return Ok(verified);
             }
             if !self.owes_comparison {
@@ -390,7 +390,7 @@ impl<T: Target> Follower<T> {
         let source = self.source.clone();
         let revision = self.target.revision();
         let copies = self.target.copies();
-        task::spawn(async move { verify::compare(&source, &copies.await?, revision, compacted).await }).abort_on_drop()
+        task::spawn(async move { verify::compare(&source, copies.await?, revision, compacted).await }).abort_on_drop()
     }
 }
 

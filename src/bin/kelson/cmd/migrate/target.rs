@@ -6,7 +6,7 @@ use kelson::proto::{Record, mvccpb};
 use super::connection::Connection;
 use super::error::{Error, Result};
 use super::progress::Progress;
-use super::verify::Reader;
+use super::verify::{Copies, Reader};
 
 /// TTL given to a lease that has already ended on the source. The deletion of its keys follows in
 /// the watch.
@@ -76,8 +76,8 @@ pub trait Target {
     /// Returns a reader of the target.
     fn reader(&self) -> Reader;
 
-    /// Returns a reader for each of the target's copies of the data that is compared.
-    fn copies(&self) -> BoxFuture<'static, Result<Vec<Reader>>>;
+    /// Returns the target's copies of the data that are compared.
+    fn copies(&self) -> BoxFuture<'static, Result<Copies>>;
 }
 
 /// Returns the source's revision. Fails if it is below the target's `revision`.

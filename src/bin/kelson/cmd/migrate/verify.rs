@@ -34,35 +34,54 @@ pub enum Reader {
     Member(Connection),
 }
 
+/// The copies of the data that a comparison reads.
+pub struct Copies {
+    /// There is at least one.
+    pub readers: Vec<Reader>,
+    /// The target's endpoints that have no reader.
+    pub omitted: Vec<String>,
+}
+
 /// A comparison that found both sides equal.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub struct Verified {
     /// The revision that was compared.
     pub revision: i64,
     /// The common hash; `None` if the keys were compared instead.
     pub hash: Option<u32>,
+    /// The target's endpoints that were not compared.
+    pub omitted: Vec<String>,
 }
 
 impl fmt::Display for Verified {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.hash {
-            Some(hash) => write!(out, "with the same hash, {hash}"),
-            None => out.write_str("compared key by key"),
+            Some(hash) => write!(out, "with the same hash, {hash}")?,
+            None => out.write_str("compared key by key")?,
         }
+        if !self.omitted.is_empty() {
+            write!(out, " (not compared: {})", self.omitted.join(", "))?;
+        }
+        Ok(())
+    }
+}
+
+impl Copies {
+    /// Returns a reader for each member of `cluster` that responds, except for an etcd leader that
+    /// has a follower. It would renew no lease while it hashes, and an expiry ruins the copy.
+    pub async fn of(cluster: Cluster) -> Result<Self> {
+        let mut members = cluster.survey_for_hash(MEMBER_GRACE).await?;
+        if members.iter().any(|(_, status)| !status.is_leader()) {
+            members.retain(|(_, status)| !status.is_etcd_leader());
+        }
+        let readers: Vec<_> = members.into_iter().map(|(member, _)| Reader::Member(member)).collect();
+        let mut omitted = cluster.endpoints();
+        omitted.retain(|endpoint| readers.iter().all(|reader| reader.name() != endpoint));
+        Ok(Self { readers, omitted })
     }
 }
 
 impl Reader {
-    /// Returns a reader for each member of `cluster` that responds, except for an etcd leader that
-    /// has a follower. It would renew no lease while it hashes, and an expiry ruins the copy.
-    pub async fn members(cluster: Cluster) -> Result<Vec<Self>> {
-        let mut members = cluster.survey(MEMBER_GRACE).await?;
-        if members.iter().any(|(_, status)| !status.is_leader()) {
-            members.retain(|(_, status)| !status.is_leader() || status.is_replica.is_some());
-        }
-        Ok(members.into_iter().map(|(member, _)| Self::Member(member)).collect())
-    }
-
     fn name(&self) -> &str {
         match self {
             Self::Local(_) => "the local copy",
@@ -117,10 +136,11 @@ async fn scan<T>(member: &Connection, call: impl Future<Output = Result<Response
 
 /// Compares every one of `copies` with `source` at `revision`. The source was last seen compacted
 /// at `compacted`. Returns `None` if a later compaction got in the way.
-pub async fn compare(source: &Cluster, copies: &[Reader], revision: i64, compacted: i64) -> Result<Option<Verified>> {
+pub async fn compare(source: &Cluster, copies: Copies, revision: i64, compacted: i64) -> Result<Option<Verified>> {
+    let Copies { readers: copies, omitted } = copies;
     // An etcd member applies no writes while it hashes. Spare the leader, and the first endpoint,
     // to which the listener forwards.
-    let mut members = source.survey(MEMBER_GRACE).await?;
+    let mut members = source.survey_for_hash(MEMBER_GRACE).await?;
     let follower = members.iter().rposition(|(_, status)| !status.is_leader());
     let source = Reader::Member(members.swap_remove(follower.unwrap_or(0)).0);
 
@@ -132,7 +152,7 @@ pub async fn compare(source: &Cluster, copies: &[Reader], revision: i64, compact
     let Some(expected) = expected.filter(|hash| hash.compact_revision <= compacted.max(1)) else { return Ok(None) };
     let scope = |hash: &HashKv| (hash.revision, hash.compact_revision.max(0));
 
-    let mut verified = Verified { revision, hash: Some(expected.hash) };
+    let mut verified = Verified { revision, hash: Some(expected.hash), omitted };
     let mut equal_by_keys = None;
     for (copy, hash) in copies.iter().zip(hashes) {
         let comparable = hash.filter(|hash| hash.revision == revision && scope(hash) == scope(&expected));

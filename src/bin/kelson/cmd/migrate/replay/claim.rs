@@ -72,7 +72,7 @@ impl Replayer {
             if compacted > self.revision {
                 return Err(compacted_past_target(source, compacted));
             }
-            if verify::compare(&self.source, &self.copies().await?, self.revision, compacted).await?.is_some() {
+            if verify::compare(&self.source, self.copies().await?, self.revision, compacted).await?.is_some() {
                 return Ok(());
             }
         }

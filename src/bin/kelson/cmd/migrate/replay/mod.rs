@@ -28,7 +28,7 @@ use super::follower::Schedule;
 use super::progress::Progress;
 use super::target::{LeaseCheck, Target, revision_of};
 use super::users::{Accounts, Fencing, format_differences};
-use super::verify::Reader;
+use super::verify::{Copies, Reader};
 use super::{fence, passwords};
 use keeper::Keeper;
 use leases::Leases;
@@ -394,7 +394,7 @@ impl Target for Replayer {
         Reader::Member(self.member().clone())
     }
 
-    fn copies(&self) -> BoxFuture<'static, Result<Vec<Reader>>> {
-        Reader::members(self.cluster.clone()).boxed()
+    fn copies(&self) -> BoxFuture<'static, Result<Copies>> {
+        Copies::of(self.cluster.clone()).boxed()
     }
 }
