@@ -484,7 +484,7 @@ impl Replay {
                     self.begin_segment(segment, previous, start, (record.bytes(), durable))?
                 }
                 None if used == 0 => {
-                    let reason = "the start record is invalid and there is no older segment".to_owned();
+                    let reason = "the start record is invalid, or the segment before this one is missing".to_owned();
                     return Err(corrupt_at(&segment.path, u64::from(FIRST_OFFSET), reason));
                 }
                 None => return Ok(used),

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use super::recover::has_acknowledged_records;
-use super::segment::{self, FIRST_OFFSET, LOG, Segment};
+use super::segment::{self, FIRST_OFFSET, LOG, SEGMENT_INDEX, Segment};
 use super::watermark::Watermark;
 use super::{Error, LogEntry, io_error};
 use crate::storage::encryption::Cipher;
@@ -39,7 +39,7 @@ pub struct SalvageResult {
     pub last_index: Option<u64>,
     /// Descriptions of the unreadable regions within the WAL.
     pub corruption: Vec<String>,
-    /// True if a segment that was in use, but has lost its header, follows the last record.
+    /// True if the WAL's own files show that records may be missing after the last one.
     pub has_unreadable_tail: bool,
     /// The gaps that may hide a truncation.
     pub(super) gaps: Vec<Gap>,
@@ -53,6 +53,10 @@ pub struct SalvageResult {
     committed: Option<Bytes>,
     /// The position after the last record so far.
     end: Position,
+    /// The position up to which there may have been records, judging by the files so far.
+    used_end: Position,
+    /// The position of the last truncation so far.
+    last_truncation: Option<Position>,
 }
 
 /// A place where records are missing between two entries, or after the last one.
@@ -73,9 +77,22 @@ pub(super) struct Gap {
 /// Fails if the directory cannot be listed or a segment cannot be opened.
 pub fn salvage(disk: &dyn Disk, dir: &Path, from: u64, cipher: Option<&Cipher>) -> Result<SalvageResult, Error> {
     let mut result = SalvageResult::default();
-    let mut numbers: Vec<u32> =
-        disk.read_dir(dir).map_err(io_error("list", dir))?.iter().filter_map(|name| segment_number(name)).collect();
-    numbers.sort_unstable();
+    let mut numbers = BTreeSet::new();
+    // A segment's index is written only once the header of the next segment is durable.
+    let mut missing_successors = BTreeSet::new();
+    for name in disk.read_dir(dir).map_err(io_error("list", dir))? {
+        match segment::parse_name(&name) {
+            Some((number, LOG)) => numbers.insert(number),
+            Some((number, SEGMENT_INDEX)) => {
+                result.note_use(Position::new(number, FIRST_OFFSET));
+                missing_successors.insert(number.saturating_add(1))
+            }
+            _ => continue,
+        };
+    }
+    // The segments before the newest one are consecutive, except for leftovers of a purge.
+    let successors = numbers.iter().rev().skip(1).map(|number| number + 1);
+    missing_successors.extend(successors.filter(|number| !numbers.contains(number)));
     for number in numbers {
         let path = segment::path(dir, number, LOG);
         let file = disk.open(&path, OpenMode::Read).map_err(io_error("open", &path))?;
@@ -85,22 +102,33 @@ pub fn salvage(disk: &dyn Disk, dir: &Path, from: u64, cipher: Option<&Cipher>) 
             if let Err(error) = file.read_at(offset, page) {
                 page.fill(0);
                 result.corruption.push(format!("{}: byte {offset}: {error}", path.display()));
+                result.note_use(Position::new(number, (offset + page.len() as u64) as u32));
             }
         }
         match SegmentHeader::decode(&bytes[..bytes.len().min(SEGMENT_HEADER_BYTES)]) {
             Ok(header) => {
+                missing_successors.remove(&number);
+                if (bytes.len() as u64) < header.bytes {
+                    result.note_use(Position::new(number, u32::MAX));
+                }
                 let key = cipher.and_then(|cipher| cipher.key(header.key));
                 result.read_segment(&Segment { header, path, file, key }, bytes, from);
             }
             Err(error) => {
                 result.corruption.push(format!("{}: {error}", path.display()));
-                // After a power failure, the watermark may be too old to show this loss.
-                if has_acknowledged_records(&bytes, number) {
-                    result.open_gap();
-                    result.has_unreadable_tail = true;
+                if has_acknowledged_records(&bytes, number) || bytes.len() < SEGMENT_HEADER_BYTES {
+                    result.note_use(Position::new(number, FIRST_OFFSET));
                 }
             }
         }
+    }
+    if let Some(&number) = missing_successors.last() {
+        result.note_use(Position::new(number, FIRST_OFFSET));
+    }
+    // After a power failure, the watermark may be too old to show this loss.
+    if result.used_end > result.end {
+        result.open_gap();
+        result.has_unreadable_tail = true;
     }
     Ok(result)
 }
@@ -123,10 +151,6 @@ pub fn find_foreign_segment(disk: &dyn Disk, dir: &Path, watermark: &Path) -> Re
     }
 }
 
-fn segment_number(name: &str) -> Option<u32> {
-    segment::parse_name(name).filter(|(_, extension)| *extension == LOG).map(|(number, _)| number)
-}
-
 impl SalvageResult {
     /// Notes a lost tail, which only the watermark file shows. Returns the last index that the WAL
     /// held durably, according to that file.
@@ -140,6 +164,9 @@ impl SalvageResult {
         if watermark.end > self.end {
             self.open_gap();
             self.continue_at(watermark.next_index, path);
+        } else if self.last_truncation >= Some(watermark.end) {
+            // The watermark is stale, and may count truncated entries.
+            return Ok(watermark.next_index.min(self.next_index).checked_sub(1));
         }
         Ok(watermark.next_index.checked_sub(1))
     }
@@ -168,7 +195,9 @@ impl SalvageResult {
     fn read_segment(&mut self, segment: &Segment, mut bytes: Vec<u8>, from: u64) {
         let Segment { header, path, .. } = segment;
         // The newest records exist only in the tail pages.
-        header.apply_tail_pages(&mut bytes);
+        for tail_page in header.apply_tail_pages(&mut bytes) {
+            self.note_use(tail_page.durable);
+        }
         bytes.truncate(header.records_end() as usize);
         let mut offset = FIRST_OFFSET as usize;
         let mut corrupt_from = None;
@@ -192,9 +221,11 @@ impl SalvageResult {
                     self.corruption.push(reason);
                 }
             }
+            if record.kind == Kind::Truncate {
+                self.last_truncation = Some(Position::new(header.segment, offset as u32));
+            }
             offset = header.next_offset(offset + record.bytes());
             self.end = Position::new(header.segment, offset as u32);
-            self.has_unreadable_tail = false;
         }
     }
 
@@ -233,6 +264,10 @@ impl SalvageResult {
             Kind::Vote | Kind::Purge | Kind::Durable | Kind::TailPage => {}
         }
         Ok(())
+    }
+
+    fn note_use(&mut self, end: Position) {
+        self.used_end = self.used_end.max(end);
     }
 
     /// Notes that records are missing here. Gaps without an entry between them count as one.

@@ -102,6 +102,27 @@ async fn a_missing_newest_segment_is_refused_and_recover_has_every_write() {
     assert_eq!(recovered.client().get(0, "newest").await.unwrap().as_deref(), Some("acknowledged"));
 }
 
+/// After a power failure, the watermark is only a lower bound.
+#[tokio::test]
+async fn recover_does_not_rule_out_a_loss_in_the_newest_segment_by_a_stale_watermark() {
+    let root = tempfile::tempdir().unwrap();
+    let mut member = start_member(root.path()).await;
+    let stale = fs::read(member.data.join(WATERMARK)).unwrap();
+    fill_a_segment(&member).await;
+    member.kill();
+    fs::write(member.data.join(WATERMARK), stale).unwrap();
+    let newest = member.data.join("member/log/0000000002.log");
+    for (damage, bytes) in [("short", Some(1 << 20)), ("empty", Some(0)), ("missing", None)] {
+        match bytes {
+            Some(bytes) => fs::File::options().write(true).open(&newest).unwrap().set_len(bytes).unwrap(),
+            None => fs::remove_file(&newest).unwrap(),
+        }
+        let target = root.path().join(damage);
+        let (is_done, report) = run_offline_tool(&member, &["recover"], &["--data-dir".as_ref(), target.as_ref()]);
+        assert!(is_done && report.contains("UNKNOWN: any writes after"), "{damage}: {report}");
+    }
+}
+
 /// Only the WAL had the write, so only the watermark can tell.
 #[tokio::test]
 async fn an_older_copy_of_the_wal_is_refused_after_a_kill_and_recover_reports_the_loss() {
@@ -337,7 +358,7 @@ async fn recover_without_a_wal_needs_an_empty_directory_and_never_rules_out_a_lo
         )
     };
     let (is_done, report) = recover("intact", &wal);
-    assert!(is_done && report.contains("no data was lost"), "{report}");
+    assert!(is_done && report.contains("No corruption found; no data loss detected"), "{report}");
 
     fs::remove_file(member.data.join(WATERMARK)).unwrap();
     let (is_done, report) = recover("without-watermark", &wal);

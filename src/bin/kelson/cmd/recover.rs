@@ -69,7 +69,8 @@ fn format_summary(recovered: &SalvageReport) -> String {
             "UNKNOWN: any writes after revision {revision} are lost; the WAL or its watermark is missing or corrupt\n"
         )),
         None if !lost_records.is_empty() => {}
-        None if corruptions.is_empty() => out.push_str("No corruption found; no data was lost\n"),
+        // A zeroed end of the WAL looks like a torn write if the watermark is stale.
+        None if corruptions.is_empty() => out.push_str("No corruption found; no data loss detected\n"),
         None => out.push_str("No data loss detected\n"),
         Some((first, last)) => out
             .push_str(&format!("LOST: every revision from {} onward (WAL entries {first} to {last})\n", revision + 1)),

@@ -10,8 +10,17 @@ const LAST_COMMITTED: u64 = 4;
 /// first segment ends with entries of term 1, and the second has the truncation. The commit hint
 /// before it names entry `hint`, and each replacement is followed by its own hint.
 fn truncated_wal(replacements: u64, hint: u64) -> SimDisk {
+    truncated_wal_with(with_watermark(), replacements, hint)
+}
+
+/// Like [`truncated_wal`], with a segment index and without a watermark.
+fn indexed_truncated_wal() -> SimDisk {
+    truncated_wal_with(WalOptions { indexed_scan_min_bytes: Some(0), ..options() }, 3, LAST_COMMITTED)
+}
+
+fn truncated_wal_with(options: WalOptions, replacements: u64, hint: u64) -> SimDisk {
     let disk = new_disk();
-    let (wal, _) = open_with(&disk, with_watermark()).unwrap();
+    let (wal, _) = open_with(&disk, options).unwrap();
     append(&wal, (0..=LAST_COMMITTED).map(|index| entry(index, 1, 10)).collect()).unwrap();
     wal.save_committed(hint.to_string().into());
     let mut next_index = LAST_COMMITTED + 1;
@@ -35,6 +44,13 @@ fn salvaged(disk: &SimDisk) -> Result<(Vec<u64>, usize), PathBuf> {
     result.entries.retain(|index, _| !doubtful.iter().any(|range| range.contains(index)));
     let (old, new): (Vec<_>, Vec<_>) = result.entries.values().partition(|entry| entry.term == 1);
     Ok((old.iter().map(|entry| entry.index).collect(), new.len()))
+}
+
+/// Leaves only the header of a segment, as if it had just been preallocated.
+fn erase_records(disk: &SimDisk, number: u32) {
+    let file = disk.open(&segment_path(number), OpenMode::Write).unwrap();
+    let zeroes = vec![0; file.len().unwrap() as usize - fs::PAGE_BYTES];
+    file.write_at(fs::PAGE_BYTES as u64, &zeroes).unwrap();
 }
 
 fn committed() -> Vec<u64> {
@@ -106,6 +122,80 @@ fn records_behind_a_lost_header_reveal_a_gap_without_the_watermark() {
     disk.open(&segment_path(2), OpenMode::Write).unwrap().write_at(0, &[0; 512]).unwrap();
     assert_eq!(salvaged(&disk), Ok((committed(), 0)));
     assert!(salvage::salvage(&disk, dir(), 0, None).unwrap().has_unreadable_tail);
+}
+
+#[test]
+fn every_visible_loss_of_the_last_segment_reveals_a_gap_without_the_watermark() {
+    for damage in ["missing", "zeroed", "empty", "short"] {
+        let disk = indexed_truncated_wal();
+        let path = segment_path(2);
+        let mut bytes = fs::read(&disk, &path).unwrap();
+        match damage {
+            "zeroed" => bytes.fill(0),
+            "empty" => bytes.clear(),
+            "short" => bytes.truncate(fs::PAGE_BYTES),
+            _ => {}
+        }
+        disk.remove(&path).unwrap();
+        if damage != "missing" {
+            disk.open(&path, OpenMode::Create).unwrap().write_at(0, &bytes).unwrap();
+        }
+        assert_eq!(salvaged(&disk).unwrap().0, committed(), "{damage}");
+        assert!(salvage::salvage(&disk, dir(), 0, None).unwrap().has_unreadable_tail, "{damage}");
+    }
+}
+
+#[test]
+fn tail_page_reveals_corrupt_records_at_the_end_without_the_watermark() {
+    let disk = new_disk();
+    let (wal, _) = open_with(&disk, options()).unwrap();
+    append(&wal, vec![entry(0, 1, 10)]).unwrap();
+    // Only the tail page with the end of the last entry stays valid.
+    append(&wal, vec![entry(1, 1, 200)]).unwrap();
+    append(&wal, vec![entry(2, 1, 6_000)]).unwrap();
+    let path = segment_path(1);
+    let mut bytes = fs::read(&disk, &path).unwrap();
+    for payload in [b"1/1/", b"2/1/"] {
+        while let Some(position) = bytes.windows(4).position(|window| window == payload) {
+            bytes[position] = 0xff;
+        }
+    }
+    let copy = new_disk();
+    copy.open(&path, OpenMode::Create).unwrap().write_at(0, &bytes).unwrap();
+    assert!(salvage::salvage(&copy, dir(), 0, None).unwrap().has_unreadable_tail);
+}
+
+#[test]
+fn preallocated_segment_reveals_that_its_predecessor_is_missing() {
+    let disk = truncated_wal(15, LAST_COMMITTED);
+    for path in [WATERMARK.into(), segment_path(2), segment_path(4)] {
+        disk.remove(&path).unwrap();
+    }
+    erase_records(&disk, 3);
+    assert_eq!(salvaged(&disk), Ok((committed(), 0)));
+}
+
+/// A member can be killed after it has indexed a segment, and before it writes to the next one.
+#[test]
+fn unused_segment_after_an_indexed_one_is_no_gap() {
+    let disk = indexed_truncated_wal();
+    erase_records(&disk, 2);
+    let result = salvage::salvage(&disk, dir(), 0, None).unwrap();
+    assert!(!result.has_unreadable_tail && result.gaps.is_empty(), "{:?}", result.gaps);
+}
+
+#[test]
+fn stale_watermark_does_not_count_truncated_entries_as_lost() {
+    let disk = new_disk();
+    let (wal, _) = open_with(&disk, with_watermark()).unwrap();
+    append(&wal, (0..20).map(|index| entry(index, 1, 10)).collect()).unwrap();
+    let stale = fs::read(&disk, Path::new(WATERMARK)).unwrap();
+    wait(|done| wal.truncate_after(Some(4), done)).unwrap();
+    append(&wal, vec![entry(5, 2, 10)]).unwrap();
+    drop(wal);
+    disk.open(Path::new(WATERMARK), OpenMode::Write).unwrap().write_at(0, &stale).unwrap();
+    let mut result = salvage::salvage(&disk, dir(), 0, None).unwrap();
+    assert_eq!(result.apply_watermark(&disk, Path::new(WATERMARK)).unwrap(), Some(5));
 }
 
 #[test]
