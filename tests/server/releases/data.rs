@@ -2,26 +2,32 @@
 //! release served it. `tests/fixtures/record_data.py` recorded the fixtures.
 
 use std::fs;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use kelson::config::Encryption;
+use kelson::internal::persist::manifest::StoredManifest;
 use kelson::internal::persist::upgrade::image_state;
 use kelson::internal::storage::data_dir::DataDir;
-use kelson::internal::storage::fs::RealDisk;
+use kelson::internal::storage::data_file::{DataFile, DataFiles, Options};
+use kelson::internal::storage::fs::{RealDisk, encrypted};
 use serde_json::Value;
 use test_support::member::Member;
 use test_support::wait::until;
 
-use super::fixture::{Fixture, RESPONSES, archive, ctl, last_revision, quarantined, without_member_list};
-use super::{RELEASES, SINCE_59016ED, assert_converted, assert_embeds, compare, recorded_file};
+use super::fixture::{CLIENT_FLAGS, Fixture, RESPONSES, archive, ctl, last_revision, quarantined, without_member_list};
+use super::{
+    FULLY_RECORDED, RELEASES, SINCE_59016ED, SINCE_C7D26340, assert_converted, assert_embeds, compare, recorded_file,
+};
 use crate::api::gateway::Http;
 use crate::security::encryption::repair::corrupt_files;
 use crate::storage::data_files::{DATA_FILES, FROM_INDEX, INDEX};
 
 const RECORDS: &str = "a/member/state/records";
 const CHECKPOINT: &str = "a/member/state/checkpoint";
-/// The releases with embedded members, self-healing and a WAL watermark.
-const SINCE_A1A0F98: &[&str] = RELEASES.split_at(1).1;
+/// The releases with fixtures of embedded members, self-healing and a WAL watermark.
+const A1A0F98_AND_59016ED: [&str; 2] = ["a1a0f98", "59016ed"];
 /// The releases with a checkpoint, blob files and an index image.
 const BEFORE_59016ED: &[&str] = RELEASES.split_at(2).0;
 
@@ -47,7 +53,7 @@ async fn assert_each_source_is_served(release: &str, name: &str, flags: &[&str])
         }
         match lost {
             Some(lost) => fs::remove_dir_all(fixture.path(lost)).unwrap(),
-            None => fixture.run(&[&["verify", "a"], flags].concat()),
+            None => drop(fixture.run(&[&["verify", "a"], flags].concat())),
         }
         fixture.assert_served(&["a"], flags).await;
     }
@@ -76,7 +82,7 @@ async fn start_with_an_unusable_listener_or_audit_log_leaves_the_layout_of_the_r
         ("--audit-log=/nonexistent/audit.log", "--audit-log /nonexistent/audit.log"),
         ("--audit-log=a", "--audit-log a: "),
     ];
-    for release in RELEASES {
+    for release in FULLY_RECORDED {
         let fixture = Fixture::unpack(release, "stopped");
         let versions = || ["a/version", "a/member/version"].map(|name| fs::read(fixture.path(name)).ok());
         let before = versions();
@@ -112,9 +118,7 @@ async fn assert_each_release_is_served(name: &str, flags: &[&str]) {
     for release in BEFORE_59016ED {
         assert_each_source_is_served(release, name, flags).await;
     }
-    for release in SINCE_59016ED {
-        assert_data_files_are_served(release, name, flags).await;
-    }
+    assert_data_files_are_served("59016ed", name, flags).await;
 }
 
 #[tokio::test]
@@ -134,7 +138,7 @@ async fn an_encrypted_member_opens_with_all_its_data() {
 
 #[tokio::test]
 async fn an_embedded_member_opens_with_all_its_data() {
-    for release in RELEASES {
+    for release in FULLY_RECORDED {
         for name in ["stopped", "killed", "encrypted", "imported", "restored"] {
             assert_embeds(&archive(release, name), "a", RESPONSES, name == "encrypted").await;
         }
@@ -144,7 +148,7 @@ async fn an_embedded_member_opens_with_all_its_data() {
 /// One member was stopped, one was killed, and one lags.
 #[tokio::test]
 async fn three_members_open_with_all_their_data() {
-    for release in RELEASES {
+    for release in FULLY_RECORDED {
         let fixture = Fixture::unpack(release, "cluster");
         fixture.assert_served(&["a", "b", "c"], &[]).await;
         let histories =
@@ -155,7 +159,7 @@ async fn three_members_open_with_all_their_data() {
 
 #[tokio::test]
 async fn a_member_with_a_wal_dir_opens_with_all_its_data() {
-    for release in RELEASES {
+    for release in FULLY_RECORDED {
         Fixture::unpack(release, "wal-dir").assert_served(&["a"], &["--wal-dir=wal"]).await;
     }
 }
@@ -163,7 +167,7 @@ async fn a_member_with_a_wal_dir_opens_with_all_its_data() {
 /// etcd's files are still in the directory, and are older than kelson's.
 #[tokio::test]
 async fn a_member_imported_from_etcd_keeps_its_later_writes() {
-    for release in RELEASES {
+    for release in FULLY_RECORDED {
         for name in ["imported", "imported-restore"] {
             for flags in [&[][..], &["--migrate-from-etcd"]] {
                 println!("{name}, with {flags:?}");
@@ -179,14 +183,14 @@ async fn a_member_imported_from_etcd_keeps_its_later_writes() {
 
 #[tokio::test]
 async fn a_restored_member_that_never_started_opens_with_all_its_data() {
-    for release in RELEASES {
+    for release in FULLY_RECORDED {
         Fixture::unpack(release, "restored").assert_served(&["a"], &[]).await;
     }
 }
 
 #[tokio::test]
 async fn a_snapshot_file_restores_all_its_data() {
-    for release in RELEASES {
+    for release in FULLY_RECORDED {
         Fixture::unpack(release, "restored").assert_restores(&["snapshot", "restore", "snapshot.db"], RESPONSES).await;
     }
 }
@@ -293,16 +297,70 @@ async fn a_member_with_a_purged_wal_is_served_from_its_data_files() {
             assert_data_files_are_served(release, name, flags).await;
             // The library reads no index.
             assert_embeds(&archive(release, name), "a", RESPONSES, !flags.is_empty()).await;
+            assert_data_files_are_needed(release, name, flags).await;
+        }
+    }
+}
 
-            // The WAL cannot replace a data file, so the responses above came from those files.
+/// Checks that the WAL cannot replace a data file, so a member's responses come from those files.
+async fn assert_data_files_are_needed(release: &str, name: &str, flags: &[&str]) {
+    let fixture = Fixture::unpack(release, name);
+    let entries = fixture.path("a").join(DATA_FILES).read_dir().unwrap();
+    let mut files: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
+    files.retain(|path| path.extension().is_some_and(|extension| extension == "data"));
+    files.sort();
+    assert!(files.len() > 2, "{files:?}");
+    fs::remove_file(&files[0]).unwrap();
+    fixture.assert_refused(flags, files[0].file_name().unwrap().to_str().unwrap()).await;
+}
+
+/// Only the manifest records the mode. The WAL ends with writes of the replicator, which a member
+/// outside replica mode would reject.
+#[tokio::test]
+async fn a_replica_with_a_purged_wal_serves_its_data_and_rejects_writes_until_it_is_unfrozen() {
+    for release in SINCE_C7D26340 {
+        let fixture = Fixture::unpack(release, "purged-replica");
+        let recorded = fixture.read(RESPONSES);
+        fixture.run(&["verify", "a"]);
+        let members = fixture.start(&["a"], &[]).await;
+        let url = members[0].client_url.as_str();
+        compare(url, &recorded, &[]).await;
+
+        let put = [&["ctl", "--endpoints", url, "put", "/upgraded", "yes", "-w=json"][..], &CLIENT_FLAGS].concat();
+        let output = fixture.command().args(&put).output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stderr).contains("read-only replica"), "{output:?}");
+
+        fixture.run(&[&["migrate", "--unfreeze", "--from", url][..], &CLIENT_FLAGS].concat());
+        let written: Value = serde_json::from_str(&fixture.run(&put)).unwrap();
+        assert_eq!(written["header"]["revision"], last_revision(&recorded) + 1);
+        assert_eq!(quarantined(fixture.0.path()), Vec::<PathBuf>::new());
+        assert_data_files_are_needed(release, "purged-replica", &[]).await;
+    }
+}
+
+/// Checks the fixtures themselves, because the recorder cannot look into encrypted files.
+#[test]
+fn the_purged_fixtures_have_format_2_and_a_dictionary() {
+    // The first byte of a block; see `storage::data_file::format`.
+    const DICTIONARY: u8 = 5;
+    for release in SINCE_C7D26340 {
+        for name in ["purged", "purged-encrypted", "purged-replica"] {
             let fixture = Fixture::unpack(release, name);
-            let entries = fixture.path("a").join(DATA_FILES).read_dir().unwrap();
-            let mut files: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
-            files.retain(|path| path.extension().is_some_and(|extension| extension == "data"));
-            files.sort();
-            assert!(files.len() > 2, "{files:?}");
-            fs::remove_file(&files[0]).unwrap();
-            fixture.assert_refused(flags, files[0].file_name().unwrap().to_str().unwrap()).await;
+            let key_file = (name == "purged-encrypted").then(|| fixture.path("keys"));
+            let dir = DataDir::open_read_only(Arc::new(RealDisk), &fixture.path("a"), None).unwrap();
+            let dir = dir.unlock_read_only(&Encryption { key_file, ..Encryption::default() }).unwrap();
+            let stored = fs::read(dir.data_files_dir().join("MANIFEST")).unwrap();
+            let manifest = encrypted::decode(dir.cipher(), stored).unwrap();
+            assert!(manifest.starts_with(b"kelsonmf\x02\0\0\0"));
+
+            let options = Options { cipher: dir.cipher().cloned(), ..Options::default() };
+            let files = DataFiles::open(Arc::new(RealDisk), dir.data_files_dir(), options).unwrap();
+            let mut first_blocks = Vec::new();
+            for file in StoredManifest::from_bytes(&manifest).unwrap().files {
+                assert_eq!(file.meta.format(), 2);
+                first_blocks.push(DataFile::open(&files, file.meta).unwrap().read_block(0).unwrap()[0]);
+            }
+            assert!(first_blocks.contains(&DICTIONARY), "{first_blocks:?}");
         }
     }
 }
@@ -310,7 +368,7 @@ async fn a_member_with_a_purged_wal_is_served_from_its_data_files() {
 /// A member ignores a watermark that it cannot read, so only a failed start shows that it can.
 #[tokio::test]
 async fn the_watermark_exposes_an_older_copy_of_the_wal() {
-    for release in SINCE_A1A0F98 {
+    for release in A1A0F98_AND_59016ED {
         let fixture = Fixture::unpack(release, "stale-wal");
         fixture.assert_refused(&[], "an older copy").await;
         // No other file shows the loss.
@@ -321,7 +379,7 @@ async fn the_watermark_exposes_an_older_copy_of_the_wal() {
 
 #[tokio::test]
 async fn the_directory_of_an_embedded_member_opens_in_the_library_and_the_binary() {
-    for release in SINCE_A1A0F98 {
+    for release in A1A0F98_AND_59016ED {
         for name in ["embedded-stopped", "embedded-killed"] {
             assert_embeds(&archive(release, name), "a", RESPONSES, false).await;
             let fixture = Fixture::unpack(release, name);
@@ -353,7 +411,7 @@ async fn await_spare(observer: &Member, name: &str) {
 /// `b` lost its WAL and rejoined, the spare `d` replaced `c`, and `e` is the new spare.
 #[tokio::test]
 async fn a_healed_cluster_keeps_its_data_and_its_spare_and_readmits_the_replaced_member() {
-    for release in SINCE_A1A0F98 {
+    for release in A1A0F98_AND_59016ED {
         let fixture = Fixture::unpack(release, "healed");
         let (recorded, quarantines) = (fixture.read(RESPONSES), quarantined(fixture.0.path()));
         assert!(quarantines.contains(&fixture.path("b/member/damaged-1")));

@@ -14,6 +14,8 @@ use super::{assert_converted, compare, recorded_file, unpack};
 use crate::helpers::KELSON;
 
 pub const RESPONSES: &str = "responses.jsonl";
+/// The login of every fixture, with timeouts that suit a busy machine.
+pub const CLIENT_FLAGS: [&str; 3] = ["--user=root:secret", "--dial-timeout=1m", "--command-timeout=1m"];
 
 /// An unpacked fixture. It is the members' working directory, because their peer URLs are Unix
 /// sockets with relative paths.
@@ -41,21 +43,26 @@ impl Fixture {
         command
     }
 
-    /// Runs an offline command, which must succeed.
-    pub fn run(&self, args: &[&str]) {
+    /// Runs a command that must succeed, and returns its stdout.
+    pub fn run(&self, args: &[&str]) -> String {
         let output = self.command().args(args).output().unwrap();
         assert!(output.status.success(), "{args:?}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Spawns a member with the flags that the release was given.
-    pub fn spawn(&self, name: &str, initial: &[&str], flags: &[&str]) -> Member {
-        let cluster = initial.iter().map(|name| format!("{name}={}", peer_url(name))).collect::<Vec<_>>().join(",");
-        let mut member = Member::temporary(KELSON, name)
+    /// Returns an unstarted member with the flags that the release was given.
+    pub fn member(&self, name: &str) -> Member {
+        Member::temporary(KELSON, name)
             .with_current_dir(self.0.path())
             .with_data_dir(name)
             .with_peer_url(&peer_url(name))
             .with_flags(&["--disk-reserve-bytes=-1"])
-            .with_flags(flags);
+    }
+
+    /// Spawns a member of the cluster whose initial members are `initial`.
+    pub fn spawn(&self, name: &str, initial: &[&str], flags: &[&str]) -> Member {
+        let cluster = initial.iter().map(|name| format!("{name}={}", peer_url(name))).collect::<Vec<_>>().join(",");
+        let mut member = self.member(name).with_flags(flags);
         member.start(&cluster, "new");
         member
     }
@@ -130,9 +137,7 @@ fn peer_url(name: &str) -> String {
 }
 
 pub fn ctl(member: &Member, args: &[&str]) -> String {
-    let flags =
-        ["ctl", "--endpoints", &member.client_url, "--user=root:secret", "--dial-timeout=1m", "--command-timeout=1m"];
-    stdout_of(KELSON, &[&flags, args].concat())
+    stdout_of(KELSON, &[&["ctl", "--endpoints", &member.client_url], &CLIENT_FLAGS, args].concat())
 }
 
 pub fn without_member_list(recorded: &str) -> String {

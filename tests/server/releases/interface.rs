@@ -1,4 +1,4 @@
-//! The subcommands, flags, HTTP routes and metric names of every release still exist.
+//! The subcommands, flags, HTTP routes and metric names of releases up to 0.2.0 still exist.
 //! `tests/fixtures/record_interface.py` recorded the lists from the releases' binaries.
 
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use test_support::wait::until;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::{RELEASES, recorded_file};
+use super::{FULLY_RECORDED, recorded_file};
 use crate::helpers::KELSON;
 
 /// A command on each line, followed by all its flags with a value of the right type.
@@ -25,9 +25,9 @@ const ROUTES: &str = "routes.txt";
 /// `LISTENER PATH NAME [TYPE]`, or `reference NAME TYPE LABEL...`
 const METRICS: &str = "metrics.txt";
 
-/// Joins a list of all releases. Each has only the lines that no earlier release has.
+/// Joins a list of the releases. Each has only the lines that no earlier release has.
 fn recorded(list: &str) -> String {
-    RELEASES.map(|release| fs::read_to_string(recorded_file(release, list)).unwrap()).concat()
+    FULLY_RECORDED.map(|release| fs::read_to_string(recorded_file(release, list)).unwrap()).concat()
 }
 
 /// With `--help` last, a command parses its flags and does nothing else.

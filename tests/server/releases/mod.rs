@@ -33,9 +33,14 @@ use crate::api::gateway::{Http, result};
 use crate::helpers::grpc::{error_of, grpc_error, put_op, txn_op, unconditional_txn};
 
 /// The releases that have a directory in `tests/fixtures`, oldest first.
-const RELEASES: [&str; 3] = ["816d222", "a1a0f98", "59016ed"];
+const RELEASES: [&str; 4] = ["816d222", "a1a0f98", "59016ed", "c7d26340"];
+/// The releases with interface lists and every scenario of their time. Later ones have only the
+/// default scenarios of `record_data.py`.
+const FULLY_RECORDED: [&str; 3] = ["816d222", "a1a0f98", "59016ed"];
 /// The releases with data files and `kelson undo`.
 const SINCE_59016ED: &[&str] = RELEASES.split_at(2).1;
+/// The releases with data file format 2, replica mode, the switch and `standby-member.json`.
+const SINCE_C7D26340: &[&str] = RELEASES.split_at(3).1;
 /// Fields that differ between runs.
 const VOLATILE_FIELDS: [&str; 4] = ["TTL", "clientURLs", "raft_term", "token"];
 /// The tar format's block size.
