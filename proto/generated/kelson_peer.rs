@@ -11,6 +11,8 @@ pub struct Envelope {
     pub group: u32,
     #[prost(fixed64, tag = "5")]
     pub secret: u64,
+    #[prost(bool, tag = "6")]
+    pub is_bootstrapping: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LogId {

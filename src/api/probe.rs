@@ -243,6 +243,10 @@ impl Probe for NodeProbe {
         self.node.header(0).cluster_id
     }
 
+    fn record_etcd_call(&self, cluster_id: u64, from: u64) {
+        self.node.record_etcd_call(cluster_id, from);
+    }
+
     fn members(&self) -> Vec<pb::Member> {
         self.node.members()
     }

@@ -40,6 +40,13 @@ pub fn test_size<T>(short: T, long: T) -> T {
     if std::env::var_os("KELSON_TEST_LONG").is_some() { long } else { short }
 }
 
+/// Returns true if a debug build bootstraps without listening for former peers. The integration
+/// tests bootstrap hundreds of clusters, on ports that they have reserved. The variable lacks the
+/// prefix `KELSON_`, under which a member warns of names that set no flag.
+pub fn skips_listening() -> bool {
+    cfg!(debug_assertions) && std::env::var_os("TEST_KELSON_SKIP_LISTENING").is_some()
+}
+
 #[cfg(test)]
 const SCALE_VARIABLE: &str = "KELSON_TEST_SCALE";
 

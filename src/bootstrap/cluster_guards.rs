@@ -1,6 +1,7 @@
 //! Startup checks of a member against its cluster's history: the rollback marker
-//! (`raft::guards::rollback`), the history ID (`raft::guards::history`) and the origin of a
-//! restored cluster (`raft::transport::restore_digest`).
+//! (`raft::guards::rollback`), the marker of a second cluster (`raft::guards::second_cluster`), the
+//! history ID (`raft::guards::history`) and the origin of a restored cluster
+//! (`raft::transport::restore_digest`).
 
 use std::io;
 use std::path::Path;
@@ -18,11 +19,14 @@ use crate::bootstrap::Error;
 use crate::config::Config;
 use crate::proto::peer::ProbeRequest;
 use crate::raft::Identity;
-use crate::raft::guards::history;
-use crate::raft::guards::member_files::{HISTORY_FILE, MemberFiles, ORIGIN_FILE, ROLLED_BACK_FILE};
+use crate::raft::guards::member_files::{
+    HISTORY_FILE, MemberFiles, ORIGIN_FILE, ROLLED_BACK_FILE, SECOND_CLUSTER_FILE,
+};
+use crate::raft::guards::{history, second_cluster};
 use crate::raft::transport::lineage::Lineage;
 use crate::raft::transport::restore_digest::Origin;
 use crate::raft::transport::{Dial, REMOVED, call_once, fetch_members, response_timeout};
+use crate::storage::data_dir::read_evidence;
 use crate::storage::fs::{self, Disk};
 
 /// Rejects a data directory that is marked as rolled back, without opening it.
@@ -43,6 +47,24 @@ pub fn reject_rolled_back(disk: &dyn Disk, data_dir: &Path) -> Result<(), Error>
         Err(error) if matches!(error.kind(), io::ErrorKind::NotADirectory | io::ErrorKind::PermissionDenied) => Ok(()),
         exists => Ok(exists.map(drop)?),
     }
+}
+
+/// Rejects a data directory that is marked as holding a second cluster, without opening it.
+///
+/// # Errors
+/// [`Error::Recovery`] if the marker exists, or an I/O error.
+pub fn reject_second_cluster(config: &Config, disk: &dyn Disk) -> Result<(), Error> {
+    let Some(dir) = &config.data_dir else { return Ok(()) };
+    let Some(evidence) = read_evidence(disk, &dir.join(SECOND_CLUSTER_FILE))? else { return Ok(()) };
+    Err(Error::Recovery(format!(
+        "{}. Its data may hold writes that the first cluster lacks. To return to the first cluster, move that data \
+         away with {}. Then put the original data back or, if it is lost, {}. To keep the second cluster instead, \
+         stop the members of the first one for good, and run {}",
+        second_cluster::describe(&evidence),
+        commands::set_aside(config),
+        commands::REPLACE_MEMBER,
+        commands::remove_file(config, SECOND_CLUSTER_FILE)
+    )))
 }
 
 /// Returns the lineage in the history file of `data_dir`, if that is intact. Otherwise recovery

@@ -5,6 +5,16 @@ use std::path::Path;
 use crate::base::shell::shell_quote;
 use crate::config::Config;
 
+/// Gives a member that has lost its data a new ID.
+pub(super) const REPLACE_MEMBER: &str = "remove the member from its cluster (etcdctl member remove), add it again \
+    (etcdctl member add), and start it with the --initial-cluster and --initial-cluster-state=existing that etcdctl \
+    prints. If that cluster has lost its quorum, first start one of its members with --force-new-cluster";
+
+/// Removes the file `name` of the data directory.
+pub(super) fn remove_file(config: &Config, name: &str) -> String {
+    format!("`rm {}`", quote(&config.data_dir.clone().unwrap_or_default().join(name)))
+}
+
 /// Declares the member's missing volume lost, which allows `--self-heal` to repair it.
 pub(super) fn declare_lost(marker: &Path) -> String {
     format!("`touch {}`", quote(marker))

@@ -11,6 +11,7 @@ pub mod etcd_lineage;
 pub mod etcd_peers;
 pub mod first_start;
 pub mod force_new_cluster;
+pub mod former_peers;
 pub mod identity;
 pub mod recover;
 pub mod replayed_restore;

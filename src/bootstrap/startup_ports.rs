@@ -1,12 +1,14 @@
-//! Temporary listeners of a member that has not started Raft. Used by `resync` and
+//! Temporary listeners of a member that has not started Raft. Used by `former_peers`, `resync` and
 //! `self_heal`.
 
 use std::io;
 use std::sync::Arc;
 
+use http::{HeaderValue, Response, StatusCode, header};
 use tokio::runtime::Handle;
 use tokio::sync::watch as channel;
 use tokio::task::JoinSet;
+use tonic::body::Body;
 
 use crate::api::grpc::limits::request_budget::RequestBudget;
 use crate::api::grpc::limits::response_budget::ResponseBudget;
@@ -108,4 +110,12 @@ impl<'a> StartupPorts<'a> {
 
 fn with_url_context(url: &Url, address: Result<Address, String>) -> Result<Address, Error> {
     address.map_err(|reason| Error::Listen { url: url.to_string(), reason })
+}
+
+/// Returns a plain-text HTTP response.
+pub(super) fn text_response(status: StatusCode, text: &str) -> Response<Body> {
+    let mut response = Response::new(Body::new(format!("{text}\n")));
+    *response.status_mut() = status;
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    response
 }

@@ -151,7 +151,12 @@ impl Url {
 
     /// Returns true if a listener on this URL accepts plaintext connections from other machines.
     pub fn is_open(&self) -> bool {
-        !self.is_tls() && matches!(self.listen_address(), Ok(Address::Tcp(address)) if !address.ip().is_loopback())
+        !self.is_tls() && self.is_exposed()
+    }
+
+    /// Returns true if a listener on this URL accepts connections from other machines.
+    pub(crate) fn is_exposed(&self) -> bool {
+        matches!(self.listen_address(), Ok(Address::Tcp(address)) if !address.ip().is_loopback())
     }
 
     /// Host and port of a TCP URL; `None` for a Unix socket or a malformed address.

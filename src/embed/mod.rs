@@ -36,8 +36,8 @@ use crate::base::clock::Clock;
 use crate::base::{blocking, member_scope, memory_budget, task};
 use crate::bootstrap::etcd_import::missing_data;
 use crate::bootstrap::{
-    self, cluster_guards, discovery, etcd_import, etcd_peers, first_start, force_new_cluster, identity, recover,
-    restore, resync, self_heal, wait_leader,
+    self, cluster_guards, discovery, etcd_import, etcd_peers, first_start, force_new_cluster, former_peers, identity,
+    recover, restore, resync, self_heal, wait_leader,
 };
 use crate::client::direct::DirectServer;
 use crate::config::{ClusterState, Config, Url};
@@ -307,7 +307,12 @@ impl Server {
                 identity
             }
             None if config.data_dir.is_some() && !is_initialized => {
-                Some(identity::first_identity(&config, &dial).await?)
+                let identity = identity::first_identity(&config, &dial).await?;
+                // A test cluster has no peers outside its own process.
+                if overrides.links.is_none() {
+                    former_peers::listen(&config, &transports, &dial).await?;
+                }
+                Some(identity)
             }
             None => None,
         };
@@ -348,7 +353,10 @@ impl Server {
         let identity::ResolvedIdentity { identity, mut initial_members } =
             identity::resolve(&config, &storage, overrides.ids, first, &dial).await?;
         let founders = match &storage.data_dir {
-            Some(data_dir) => self_heal::complete(&config, data_dir, &mut initial_members)?,
+            Some(data_dir) => {
+                data_dir.clear_lost_member()?;
+                self_heal::complete(&config, data_dir, &mut initial_members)?
+            }
             None => Vec::new(),
         };
         missing_data::warn_unless_imported(&config);
@@ -434,7 +442,13 @@ impl Server {
             server.services.request_budget(),
             server.conn_limits.clients.clone(),
         );
-        if let Err(error) = server.start_serving(&transports, &metrics, &own_identity, is_new).await {
+        if let Err(mut error) = server.start_serving(&transports, &metrics, &own_identity, is_new).await {
+            if matches!(error, Error::Raft(raft::Error::Stopped)) {
+                // A guard rejects commands before it states its reason.
+                let failure =
+                    tokio::time::timeout(server.node.request_timeout(), server.startup_failure(&own_identity));
+                error = failure.await.unwrap_or(error);
+            }
             if server.node.storage().snapshots.is_superseded() {
                 tracing::warn!(%error, "restarting this member");
                 server.stop_within(Duration::ZERO).await;
@@ -724,9 +738,11 @@ impl Server {
 }
 
 fn raft_options(config: &Config, initial_members: BTreeMap<u64, MemberInfo>) -> raft::Options {
+    let requires_certificate = |url: &Url| url.is_tls() && config.peer_tls.trusted_ca_file.is_some();
     raft::Options {
         initial_members,
         contacts: identity::other_peer_urls(config).map(identity::url_strings).collect(),
+        is_peer_port_open: config.listen_peer_urls.iter().any(|url| url.is_exposed() && !requires_certificate(url)),
         heartbeat_interval_ms: config.heartbeat_interval_ms,
         election_timeout_ms: config.election_timeout_ms,
         snapshot_count: config.snapshot_count,

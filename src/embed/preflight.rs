@@ -10,7 +10,7 @@ use crate::api::grpc::authn::token::Tokens;
 use crate::backup::{self, store::BackupStore};
 use crate::base::clock::Clock;
 use crate::bootstrap::etcd_import::missing_data;
-use crate::bootstrap::{self, cluster_guards, discovery, first_start, identity, self_heal};
+use crate::bootstrap::{self, cluster_guards, discovery, first_start, former_peers, identity, self_heal};
 use crate::config::Config;
 use crate::storage::data_dir::{self, Lifecycle};
 use crate::storage::fs::RealDisk;
@@ -35,7 +35,10 @@ pub(super) fn check(config: &mut Config, needs_import: bool, clock: &Clock) -> R
     if is_first_start {
         missing_data::reject_nearby_data(config)?;
         warn_of_ignored_member(config);
+        former_peers::reject_lost_member(config, &RealDisk)?;
     } else {
+        // No flag repairs this, because the member may hold the only copy of acknowledged writes.
+        cluster_guards::reject_second_cluster(config, &RealDisk)?;
         warn_of_second_member(config);
     }
     if needs_discovery {

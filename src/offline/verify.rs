@@ -9,7 +9,7 @@ use std::path::Path;
 use super::stopped_member::StoppedMember;
 use crate::bootstrap::recover::Purpose;
 use crate::bootstrap::{cluster_guards, etcd_import, identity};
-use crate::config::Encryption;
+use crate::config::{Config, Encryption};
 use crate::persist::applied_state::LoadedState;
 use crate::storage::data_dir::DataDir;
 use crate::storage::fs::RealDisk;
@@ -54,8 +54,11 @@ pub fn verify(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Re
             findings.push(Finding { component, result });
         })
         .map_err(|error| error.to_string())?;
-    if let Err(error) = cluster_guards::reject_rolled_back(&RealDisk, dir).and_then(|()| member.survey(Purpose::Rejoin))
-    {
+    let config = Config { data_dir: Some(dir.to_owned()), wal_dir: wal_dir.map(Path::to_owned), ..Config::default() };
+    let startup_checks = cluster_guards::reject_second_cluster(&config, &RealDisk)
+        .and_then(|()| cluster_guards::reject_rolled_back(&RealDisk, dir))
+        .and_then(|()| member.survey(Purpose::Rejoin));
+    if let Err(error) = startup_checks {
         let result = Err(error.to_string());
         if findings.iter().all(|finding| finding.result != result) {
             findings.push(Finding { component: "startup checks".to_owned(), result });

@@ -285,6 +285,11 @@ impl Node {
         self.peer_auth.check_envelope(envelope)
     }
 
+    /// Records a call from the etcd member `from`, which stops this member if that is a former peer.
+    pub fn record_etcd_call(&self, cluster_id: u64, from: u64) {
+        self.second_cluster_guard.record_call(cluster_id, from);
+    }
+
     /// Adds `urls` to the next lookup, for a wiped member whose `--initial-cluster` names no
     /// running member.
     pub fn suggest_contacts<'a>(&self, urls: impl Iterator<Item = &'a String>) {

@@ -70,6 +70,7 @@ use guards::member_files::MemberFiles;
 use guards::peer_auth::PeerAuth;
 use guards::restored_member::RestoreGuard;
 use guards::rollback::RollbackGuard;
+use guards::second_cluster::SecondClusterGuard;
 use guards::slow_votes::SlowVotes;
 use leader_transfer::LeaderTransfer;
 use leadership::LeaderTracker;
@@ -277,6 +278,7 @@ pub struct Node {
     membership: MembershipChanges,
     rollback_guard: Arc<RollbackGuard>,
     handshakes: Handshakes,
+    second_cluster_guard: Arc<SecondClusterGuard>,
     peer_auth: PeerAuth,
     slow_votes: SlowVotes,
     installer: SnapshotInstaller,
@@ -376,7 +378,8 @@ impl Node {
         let membership = MembershipChanges::new(&replica, &tracker, &reads, &hang_monitor, &transfer);
         let rollback_guard = Arc::new(RollbackGuard::new(&replica, &exit, &elections));
         let handshakes = Handshakes::new(&replica, &tracker, &rollback_guard);
-        let peer_auth = PeerAuth::new(&replica, &rollback_guard);
+        let second_cluster_guard = Arc::new(SecondClusterGuard::new(&replica, &tracker, &exit));
+        let peer_auth = PeerAuth::new(&replica, &rollback_guard, &second_cluster_guard);
         let slow_votes = SlowVotes::new(&replica, &elections);
         let installer = SnapshotInstaller::new(&replica);
         let resync = ResyncServer::new(&replica, &proposer);
@@ -396,6 +399,7 @@ impl Node {
             membership,
             rollback_guard,
             handshakes,
+            second_cluster_guard,
             peer_auth,
             slow_votes,
             installer,
@@ -434,6 +438,7 @@ impl Node {
         self.spawn_with(|node| async move { node.handshakes.run_backoff_resets().await });
         self.spawn_with(|node| async move { node.rollback_guard.run_ack_reports().await });
         self.spawn_with(|node| async move { node.rollback_guard.run_rollbacks().await });
+        self.spawn_with(|node| async move { node.second_cluster_guard.run().await });
         self.spawn_with(|node| async move { node.hang_monitor.run_hang_monitor().await });
         self.spawn_with(|node| async move { node.transfer.run_hang_transfers().await });
         self.spawn(self.clone().run_history(session));

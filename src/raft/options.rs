@@ -19,6 +19,8 @@ pub struct Options {
     pub initial_members: BTreeMap<u64, MemberInfo>,
     /// Peer URLs of the other members, as configured. Used to look up an unknown sender.
     pub contacts: Vec<Vec<String>>,
+    /// True if other hosts can use a peer port without a client certificate.
+    pub is_peer_port_open: bool,
     /// `--heartbeat-interval`, milliseconds.
     pub heartbeat_interval_ms: u64,
     /// `--election-timeout`, milliseconds.

@@ -77,7 +77,7 @@ impl PeerMessages {
         let cluster = runtime.block_on(Cluster::start(1)).unwrap();
         let status = cluster.member(0).server().node().status();
         let envelope =
-            peer::Envelope { cluster_id: status.cluster_id, from: 99, to: status.member_id, group: 0, secret: 0 };
+            peer::Envelope { cluster_id: status.cluster_id, from: 99, to: status.member_id, ..Default::default() };
         Self { runtime, cluster: Some(cluster), envelope, socket_dir: tempfile::tempdir().unwrap(), inputs: 0 }
     }
 }

@@ -11,6 +11,8 @@ from ..trial import Trial
 def footprint_and_restart(trial: Trial) -> Samples:
     keys = trial.scaled(200_000)
     with trial.members(1) as (member,):
+        # At a fixed port, kelson would first listen for former peers.
+        member.flags.append("--listen-peer-urls=http://127.0.0.1:0")
         yield TIME, "First start, empty directory", member.start()
         trial.settle()
         yield MEMORY, "Idle and empty", host.memory_mb(member.pid)

@@ -1,7 +1,8 @@
 //! Starts a simulated member. Calls kelson's startup functions in the order of `Server::open` and
 //! `Server::start_serving`, which need real files, sockets and threads. Keep the two in step.
 //!
-//! Left out: the import from etcd, discovery, resync from peers and the initial corruption check.
+//! Left out: the import from etcd, discovery, the check for former peers, resync from peers and the
+//! initial corruption check.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -288,6 +289,7 @@ fn raft_options(config: &Config) -> Options {
     Options {
         initial_members: identity::initial_members(config),
         contacts: identity::other_peer_urls(config).map(identity::url_strings).collect(),
+        is_peer_port_open: true,
         heartbeat_interval_ms: config.heartbeat_interval_ms,
         election_timeout_ms: config.election_timeout_ms,
         snapshot_count: 10_000,

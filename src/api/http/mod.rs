@@ -11,7 +11,7 @@ mod health;
 pub mod key_names;
 mod origin_check;
 pub mod path;
-mod peer;
+pub mod peer;
 #[cfg_attr(not(feature = "full"), path = "pprof/absent.rs")]
 mod pprof;
 mod response;
@@ -69,6 +69,8 @@ pub trait Probe: Send + Sync {
     fn raft_status(&self) -> RaftStatus;
     /// Returns the cluster ID.
     fn cluster_id(&self) -> u64;
+    /// Records that the etcd member `from` of cluster `cluster_id` has called the peer port.
+    fn record_etcd_call(&self, cluster_id: u64, from: u64);
     /// Returns the cluster's members.
     fn members(&self) -> Vec<pb::Member>;
     /// Computes the KV hash at a revision, where 0 means the latest. The error is the message that

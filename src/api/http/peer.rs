@@ -19,8 +19,19 @@ struct HashRequest {
     revision: i64,
 }
 
+/// Returns the cluster ID and the member ID of an etcd member that asks for its Raft messages, as
+/// `rafthttp` does of every peer several times a second.
+pub fn etcd_caller<B>(request: &Request<B>) -> Option<(u64, u64)> {
+    let (_, from) = request.uri().path().strip_prefix("/raft/stream/")?.rsplit_once('/')?;
+    let cluster_id = request.headers().get(CLUSTER_ID)?.to_str().ok()?;
+    u64::from_str_radix(cluster_id, 16).ok().zip(u64::from_str_radix(from, 16).ok())
+}
+
 /// Handles any path on a peer listener except `/version`.
 pub async fn handle(endpoints: &HttpEndpoints, request: &Request<Bytes>) -> HttpResponse {
+    if let Some((cluster_id, from)) = etcd_caller(request) {
+        endpoints.probe.record_etcd_call(cluster_id, from);
+    }
     let cluster_id = format!("{:x}", endpoints.probe.cluster_id());
     let (path, is_get) = (request.uri().path(), request.method() == Method::GET);
     let mut response = match path {

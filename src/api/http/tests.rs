@@ -59,6 +59,7 @@ impl Probe for FakeMember {
     fn raft_status(&self) -> RaftStatus {
         RaftStatus { id: 10, term: 2, leader: 10, committed_index: 4, applied_index: 4 }
     }
+    fn record_etcd_call(&self, _: u64, _: u64) {}
     fn cluster_id(&self) -> u64 {
         0xa7ef_944b_9571_1739
     }

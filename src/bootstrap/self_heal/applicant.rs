@@ -15,7 +15,7 @@ use super::{Cause, WAITING, lifecycle, quarantine};
 use crate::autopilot::{self, Refusal};
 use crate::bootstrap::cluster_guards::stored_lineage;
 use crate::bootstrap::identity::url_strings;
-use crate::bootstrap::{Error, commands};
+use crate::bootstrap::{Error, commands, former_peers};
 use crate::config::{ClusterState, Config, Url, ids};
 use crate::proto::peer::{JoinRequest, Mount, ProbeRequest, ProbeResponse};
 use crate::raft::Identity;
@@ -31,9 +31,6 @@ const JOIN_INTERVAL: Duration = Duration::from_secs(1);
 const JOIN_TURN: Duration = Duration::from_secs(10);
 /// Time for which changed directories must stay the same before the member starts over.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
-/// Election timeouts for which an applicant listens before it agrees to bootstrap a cluster. A
-/// running cluster calls a missing member at least once per election timeout.
-const LISTEN_ELECTION_TIMEOUTS: u32 = 3;
 
 /// A member that needs an ID. Its peer port must serve [`Applicant::respond`] while
 /// [`Applicant::run`] or [`Applicant::replace`] is in progress.
@@ -91,6 +88,9 @@ impl Applicant {
         let is_unfinished = matches!(stage, Some(Stage::Empty { .. } | Stage::Joining));
         if dir.ids()?.is_some() || !is_unfinished && dir.has_member()? {
             return Ok(None);
+        }
+        if dir.has_lost_member()? {
+            applicant.note_running_cluster();
         }
         let may_bootstrap = config.initial_cluster.contains_key(&config.name)
             && (config.autopilot().spare || config.initial_cluster_state == ClusterState::New);
@@ -365,8 +365,7 @@ impl Applicant {
 
     /// Returns true once the member has listened for a running cluster, and for `extra` more.
     fn has_listened(&self, extra: Duration) -> bool {
-        let listen_time = Duration::from_millis(self.config.election_timeout_ms) * LISTEN_ELECTION_TIMEOUTS;
-        self.started_at.get_or_init(Instant::now).elapsed() >= listen_time + extra
+        self.started_at.get_or_init(Instant::now).elapsed() >= former_peers::listen_time(&self.config) + extra
     }
 
     fn needs_without_cluster(&self) -> &'static str {
@@ -375,8 +374,8 @@ impl Applicant {
              initial member to report that it has no data"
         } else {
             "joining needs a quorum of members with data: mount their volumes and start them, or restore a backup. To \
-             bootstrap an empty cluster instead, stop all members, and start them without data and with \
-             --initial-cluster-state=new"
+             bootstrap an empty cluster instead, stop all members, and start them without data, without the \
+             file lost-member in the data directory, and with --initial-cluster-state=new"
         }
     }
 

@@ -6,16 +6,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{HeaderValue, Request, Response, StatusCode, header};
+use http::{Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::server::{Grpc, UnaryService};
 
 use super::Applicant;
+use crate::api::http::peer::etcd_caller;
 use crate::api::router::{Handler, ResponseFuture};
 use crate::bootstrap::Error;
-use crate::bootstrap::startup_ports::{REQUEST_BYTES_MAX, StartupPorts};
+use crate::bootstrap::startup_ports::{REQUEST_BYTES_MAX, StartupPorts, text_response};
 use crate::config::Config;
 pub use crate::diagnosis::cluster::WAITING;
 use crate::proto::Codec;
@@ -69,7 +70,12 @@ impl Applicant {
                 self.note_running_cluster();
                 Status::unavailable(WAITING).into_http()
             }
-            None => text_response(StatusCode::SERVICE_UNAVAILABLE, WAITING),
+            None => {
+                if etcd_caller(&request).is_some() {
+                    self.note_running_cluster();
+                }
+                text_response(StatusCode::SERVICE_UNAVAILABLE, WAITING)
+            }
         }
     }
 }
@@ -106,11 +112,4 @@ impl Handler for ClientPort {
             text_response(StatusCode::SERVICE_UNAVAILABLE, &reason)
         }))
     }
-}
-
-fn text_response(status: StatusCode, text: &str) -> Response<Body> {
-    let mut response = Response::new(Body::new(format!("{text}\n")));
-    *response.status_mut() = status;
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
-    response
 }

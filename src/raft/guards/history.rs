@@ -32,7 +32,7 @@ use crate::state::{Command, Store};
 use crate::storage::wal::{Wal, WalState};
 
 /// The key of the history record: "kelson" and the number 1.
-const KEY: u64 = 0x6b65_6c73_6f6e_0001;
+pub(in crate::raft) const KEY: u64 = 0x6b65_6c73_6f6e_0001;
 /// Bytes of entries read at a time.
 const READ_BYTES: usize = 8 << 20;
 
@@ -43,6 +43,9 @@ struct Record {
     /// Set by `--force-new-cluster`: the ID of the history that it ended, or 0 if that had none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     parent: Option<u64>,
+    /// Set if the history began with an empty store: that time, in seconds since the Unix epoch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    bootstrapped_at: Option<u64>,
 }
 
 impl Record {
@@ -58,7 +61,12 @@ impl Record {
 /// Returns the command with which `--force-new-cluster` starts a new history in `store`.
 pub fn fork(store: &Store, random: u64) -> Command {
     let parent = cluster_records::read(store, KEY).map_or(0, |record: Record| record.id);
-    cluster_records::write(KEY, &Record { id: random | 1, parent: Some(parent) })
+    cluster_records::write(KEY, &Record { id: random | 1, parent: Some(parent), bootstrapped_at: None })
+}
+
+/// Returns the time since the Unix epoch at which the history of `store` began, if it began empty.
+pub(super) fn bootstrapped_at(store: &Store) -> Option<Duration> {
+    cluster_records::read::<Record>(store, KEY)?.bootstrapped_at.map(Duration::from_secs)
 }
 
 /// Determines the lineage of recovered data, given the one in its history file. Blocks, because it
@@ -146,7 +154,9 @@ impl Node {
                 }
                 continue;
             }
-            let record = Record { id: random | 1, parent: None };
+            let is_empty = self.store().revision() <= 1 && self.lineage().is_some_and(|own| own.is_new);
+            let bootstrapped_at = is_empty.then(|| self.meter().clock.unix_time().as_secs());
+            let record = Record { id: random | 1, parent: None, bootstrapped_at };
             if let Err(error) = self.propose_as_leader(cluster_records::write(KEY, &record)).await {
                 tracing::debug!(%error, "cannot commit the history ID yet");
                 tokio::time::sleep(Duration::from_millis(self.replica.options.heartbeat_interval_ms)).await;
@@ -220,8 +230,12 @@ mod tests {
     #[test]
     fn record_format_is_stable() {
         let store = Store::new();
-        store.apply_with_mode(&cluster_records::write(KEY, &Record { id: 5, parent: None }), ResponseMode::StatusOnly);
-        assert_eq!(store.member(KEY).unwrap().client_ur_ls, [r#"{"id":5}"#]);
+        for (time, text) in [(None, r#"{"id":5}"#), (Some(9), r#"{"id":5,"bootstrapped_at":9}"#)] {
+            let record = Record { id: 5, parent: None, bootstrapped_at: time };
+            store.apply_with_mode(&cluster_records::write(KEY, &record), ResponseMode::StatusOnly);
+            assert_eq!(store.member(KEY).unwrap().client_ur_ls, [text]);
+            assert_eq!(bootstrapped_at(&store), time.map(Duration::from_secs));
+        }
         store.apply_with_mode(&fork(&store, 7), ResponseMode::StatusOnly);
         assert_eq!(store.member(KEY).unwrap().client_ur_ls, [r#"{"id":7,"parent":5}"#]);
     }

@@ -5,13 +5,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::storage::data_dir::{DataDir, Takeover};
+use crate::storage::data_dir::{DataDir, Takeover, write_evidence};
 use crate::storage::fs::{self, Disk};
 use crate::storage::write_gate::WriteGate;
 
 /// Exists from the detection of a rollback until its repair. Only its existence counts; it holds
 /// the evidence as text for the operator.
 pub const ROLLED_BACK_FILE: &str = "member/rolled-back";
+/// Exists once a former peer has shown that the member should not have bootstrapped its cluster
+/// (see `second_cluster`). It holds the evidence as text, and only an operator removes it.
+pub const SECOND_CLUSTER_FILE: &str = "member/second-cluster";
 /// Holds the origin (see `transport::restore_digest`) of a cluster that was restored from a
 /// snapshot.
 pub const ORIGIN_FILE: &str = "member/origin";
@@ -60,6 +63,16 @@ impl MemberFiles {
     pub async fn write(&self, name: &'static str, text: String) -> io::Result<()> {
         let files = self.clone();
         let write = move || files.with_path(name, |path| fs::replace(&*files.disk, path, text.as_bytes()));
+        crate::base::blocking::spawn(write).await.map_err(io::Error::other)?
+    }
+
+    /// Writes a marker that holds `evidence`, on the blocking pool.
+    ///
+    /// # Errors
+    /// Returns I/O errors with the path added.
+    pub async fn write_evidence(&self, name: &'static str, evidence: String) -> io::Result<()> {
+        let files = self.clone();
+        let write = move || files.with_path(name, |path| write_evidence(&*files.disk, path, &evidence));
         crate::base::blocking::spawn(write).await.map_err(io::Error::other)?
     }
 

@@ -12,5 +12,6 @@ pub mod peer_auth;
 pub mod rejection;
 pub mod restored_member;
 pub mod rollback;
+pub mod second_cluster;
 pub mod slow_votes;
 pub(super) mod superseded;

@@ -41,6 +41,7 @@ use futures_util::future::join_all;
 
 use super::rejection::Rejection;
 use super::rollback::RollbackGuard;
+use super::second_cluster::SecondClusterGuard;
 use crate::base::task;
 use crate::proto::peer::{Envelope, MembersResponse};
 use crate::raft::replica::Replica;
@@ -57,6 +58,7 @@ const MEMBERS_PER_RESPONSE_MAX: usize = 64;
 pub(in crate::raft) struct PeerAuth {
     replica: Arc<Replica>,
     rollback_guard: Arc<RollbackGuard>,
+    second_cluster_guard: Arc<SecondClusterGuard>,
     /// Earliest time of the next member list query to peers. Locked during a query.
     next_member_query: tokio::sync::Mutex<Duration>,
     /// See `PeerAuth::suggest_contacts`.
@@ -64,10 +66,15 @@ pub(in crate::raft) struct PeerAuth {
 }
 
 impl PeerAuth {
-    pub fn new(replica: &Arc<Replica>, rollback_guard: &Arc<RollbackGuard>) -> Self {
+    pub fn new(
+        replica: &Arc<Replica>,
+        rollback_guard: &Arc<RollbackGuard>,
+        second_cluster_guard: &Arc<SecondClusterGuard>,
+    ) -> Self {
         Self {
             replica: replica.clone(),
             rollback_guard: rollback_guard.clone(),
+            second_cluster_guard: second_cluster_guard.clone(),
             next_member_query: tokio::sync::Mutex::default(),
             suggested_contacts: parking_lot::Mutex::default(),
         }
@@ -131,6 +138,9 @@ impl PeerAuth {
         let envelope = envelope.ok_or_else(|| Malformed("no envelope".to_owned()))?;
         if envelope.group != GROUP {
             return Err(Rejection::UnknownGroup(envelope.group));
+        }
+        if self.second_cluster_guard.record_call(envelope.cluster_id, envelope.from) {
+            return Err(Rejection::HistoryMismatch);
         }
         if envelope.cluster_id != self.replica.identity.cluster_id {
             return Err(Rejection::ClusterMismatch);

@@ -162,7 +162,7 @@ impl RollbackGuard {
         tracing::error!("{cause}; reporting that to the other members");
         let marked = async {
             let Some(files) = &self.replica.identity.files else { return };
-            if let Err(error) = files.write(ROLLED_BACK_FILE, format!("{cause}\n")).await {
+            if let Err(error) = files.write_evidence(ROLLED_BACK_FILE, cause.clone()).await {
                 tracing::error!(%error, "cannot mark this member as rolled back; do not restart it without a repair");
             }
         };

@@ -210,7 +210,7 @@ impl ResyncClient {
 
     fn envelope(&self, to: u64) -> Envelope {
         let Self { cluster_id, member_id: from, secret, .. } = *self;
-        Envelope { cluster_id, from, to, group: GROUP, secret }
+        Envelope { cluster_id, from, to, group: GROUP, secret, is_bootstrapping: false }
     }
 
     /// Downloads a snapshot that includes entry `index` from the peer at `urls`, and verifies it.

@@ -10,6 +10,7 @@ mod panics;
 mod pipelining;
 mod read_index;
 mod retention;
+mod second_cluster;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -222,6 +223,7 @@ async fn start_node_with_parts(
     let mut options = Options {
         initial_members: BTreeMap::from([(7, MemberInfo::default())]),
         contacts: Vec::new(),
+        is_peer_port_open: false,
         heartbeat_interval_ms: 100,
         election_timeout_ms: 1000,
         snapshot_count: 10_000,

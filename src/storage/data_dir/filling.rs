@@ -6,18 +6,19 @@ use std::path::Path;
 
 use super::error::io_error;
 use super::{
-    DataDir, Error, IMPORTING, LOCK, LOST_AND_FOUND, MEMBER, Paths, RESTORING, UNSTARTED, VERSION, WAL_OF_IMPORT,
-    etcd_files, ignore_not_writable, kind, list, locks, pairing, parse_wal_file_name, remove_all, set_marker,
+    DataDir, Error, IMPORTING, LOCK, LOST_AND_FOUND, LOST_MEMBER, MEMBER, Paths, RESTORING, UNSTARTED, VERSION,
+    WAL_OF_IMPORT, etcd_files, ignore_not_writable, kind, list, locks, pairing, parse_wal_file_name, remove_all,
+    set_marker,
 };
 use crate::storage::fs::{Disk, Kind};
 
 /// Prefix of the temporary directory that an earlier release's restore may leave in its target.
 pub const TEMP_DIR_PREFIX: &str = ".kelson-restore-";
 /// Entries that may remain in the data directory after `member/` has been removed.
-const LEFTOVERS: [&str; 6] = [LOST_AND_FOUND, LOCK, VERSION, "version.new", RESTORING, "fixtures"];
+const LEFTOVERS: [&str; 7] = [LOST_AND_FOUND, LOST_MEMBER, LOCK, VERSION, "version.new", RESTORING, "fixtures"];
 /// The files of an earlier member that an import removes. The keys stay, because the earlier
 /// member's data may have been moved elsewhere and cannot be read without them.
-const REPLACED_BY_IMPORT: [&str; 12] = [
+const REPLACED_BY_IMPORT: [&str; 13] = [
     VERSION,
     "identity",
     "identity.copy",
@@ -28,6 +29,7 @@ const REPLACED_BY_IMPORT: [&str; 12] = [
     "alone",
     "nospace",
     "rolled-back",
+    "second-cluster",
     "origin",
     "history",
 ];

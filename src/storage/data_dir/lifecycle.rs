@@ -25,8 +25,8 @@ use super::error::io_error;
 use super::locks::Locks;
 use super::quarantine::{QUARANTINE_PREFIX, QUARANTINES_MAX};
 use super::{
-    DECLARED_LOST, DataDir, Error, LOCK, LOST_AND_FOUND, MEMBER, Paths, Volumes, classify, ensure_dir, identity,
-    is_same_dir, kind, list,
+    DECLARED_LOST, DataDir, Error, LOCK, LOST_AND_FOUND, LOST_MEMBER, MEMBER, Paths, Volumes, classify, ensure_dir,
+    identity, is_same_dir, kind, list,
 };
 use crate::storage::fs::{self, Disk};
 
@@ -85,6 +85,11 @@ impl Lifecycle {
     /// See [`DataDir::has_member`].
     pub fn has_member(&self) -> Result<bool, Error> {
         DataDir::has_member(&*self.disk, &self.paths.root)
+    }
+
+    /// Returns true if the directory is marked with [`LOST_MEMBER`].
+    pub fn has_lost_member(&self) -> Result<bool, Error> {
+        Ok(kind(&*self.disk, &self.paths.root.join(LOST_MEMBER))?.is_some())
     }
 
     /// Checks that the directories fit together, as startup does.

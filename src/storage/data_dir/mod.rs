@@ -25,11 +25,13 @@
 //! member/refetching        marker: --resync-from-peers is replacing the WAL and state
 //! member/alone             the --name under which --force-new-cluster has been applied
 //! member/rolled-back       marker: peers have shown that this member lost acknowledged entries
+//! member/second-cluster    marker: a former peer has shown that the bootstrap was a mistake
 //! member/history           ID of the history that the data belongs to (`raft::guards::history`)
 //! member/origin            digest of the snapshot that the cluster was restored from
 //! member/nospace           marker: low disk space raised NOSPACE (`maintenance::space_alarm`)
 //!
 //! lock, version, restoring next to `member/`, for earlier releases; `lock` holds the PID
+//! lost-member              marker: a running cluster has a member here (`lost_member`)
 //! volume-lost              marker, made by an operator: --self-heal need not wait (`volumes`)
 //! ```
 //!
@@ -45,6 +47,7 @@ mod keys;
 mod leftovers;
 mod lifecycle;
 mod locks;
+mod lost_member;
 mod misplaced;
 mod pairing;
 mod quarantine;
@@ -75,6 +78,7 @@ pub use self::filling::{TEMP_DIR_PREFIX, is_vacant, is_vacant_for_wal};
 pub use self::keys::check_keys;
 pub use self::leftovers::list_leftovers;
 pub use self::lifecycle::{Lifecycle, Stage};
+pub use self::lost_member::{LOST_MEMBER, mark_lost_member, read_evidence, write_evidence};
 pub use self::misplaced::{find_member_nearby, find_misplaced_member};
 pub use self::restore_claim::{RestoreClaim, discard_interrupted_replay};
 pub(crate) use self::restore_claim::{is_wal_dir_unused, mark_unfinished, remove_markers};

@@ -8,5 +8,6 @@ mod failover;
 mod faults;
 mod first_start;
 mod force_new_cluster;
+mod lost_founder;
 pub mod multi_process;
 mod self_heal;

@@ -153,7 +153,7 @@ async fn members_that_cannot_start_serve_each_other_but_no_other_caller() {
     members[0].restart();
     until("the member waits", async || members[0].log().contains("requesting a copy from the peers")).await;
     let pb::ResponseHeader { cluster_id, member_id: to, .. } = headers[0];
-    let envelope = Some(peer::Envelope { cluster_id, from: headers[1].member_id, to, group: 0, secret: 7 });
+    let envelope = Some(peer::Envelope { cluster_id, from: headers[1].member_id, to, secret: 7, ..Default::default() });
     let channel = tonic::transport::Endpoint::from_shared(members[0].peer_url.clone()).unwrap().connect_lazy();
     let request = peer::RecordsRequest { envelope, start_main: 3, end_main: 4, ..Default::default() };
     let rejection = peer::peer_client::PeerClient::new(channel).records(request).await.unwrap_err();

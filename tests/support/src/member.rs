@@ -49,6 +49,8 @@ pub struct Member {
     pub mounts: Option<String>,
     /// Environment variables in addition to `PATH`.
     pub environment: Vec<(&'static str, String)>,
+    /// If false, a debug build bootstraps at once, without listening for former peers.
+    pub listens_before_bootstrap: bool,
     /// Applied last, on every start.
     pub prepare: Prepare,
     program: PathBuf,
@@ -76,6 +78,7 @@ impl Member {
             files_max: None,
             mounts: None,
             environment: Vec::new(),
+            listens_before_bootstrap: false,
             prepare: Box::new(|_| ()),
             program: program.as_ref().to_owned(),
             log: root.join(format!("{name}.log")),
@@ -217,6 +220,9 @@ impl Member {
             .arg(&self.data)
             .args(["--listen-client-urls", &self.client_url, "--advertise-client-urls", &self.client_url])
             .args(["--listen-peer-urls", &self.peer_url]);
+        if !self.listens_before_bootstrap {
+            command.env("TEST_KELSON_SKIP_LISTENING", "1");
+        }
         if self.advertises_peer_url {
             command.args(["--initial-advertise-peer-urls", &self.peer_url]);
         }

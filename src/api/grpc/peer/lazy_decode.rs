@@ -77,7 +77,14 @@ mod tests {
 
     #[test]
     fn envelope_is_read_without_decoding_the_rest() {
-        let envelope = Envelope { cluster_id: 1, from: u64::MAX, to: 3, group: u32::MAX, secret: u64::MAX };
+        let envelope = Envelope {
+            cluster_id: 1,
+            from: u64::MAX,
+            to: 3,
+            group: u32::MAX,
+            secret: u64::MAX,
+            is_bootstrapping: true,
+        };
         let request =
             AppendRequest { envelope: Some(envelope), entries: vec![Entry::default(); 9], ..AppendRequest::default() };
         let lazy = LazyMessage::decode(&*request.encode_to_vec()).unwrap();

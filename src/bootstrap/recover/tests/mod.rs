@@ -238,6 +238,7 @@ async fn start_with_session(session_id: u64, storage: &MemberStorage) -> Arc<Nod
     let options = Options {
         initial_members: BTreeMap::new(),
         contacts: Vec::new(),
+        is_peer_port_open: false,
         heartbeat_interval_ms: 100,
         election_timeout_ms: 1000,
         snapshot_count: 10_000,

@@ -169,7 +169,8 @@ impl Peer {
     /// Returns the envelope for a message to this peer.
     pub fn envelope(&self) -> Option<Envelope> {
         let Identity { member_id: from, cluster_id, .. } = *self.identity;
-        Some(Envelope { cluster_id, from, to: self.id, group: GROUP, secret: self.secret })
+        let is_bootstrapping = self.identity.history_id() == 0;
+        Some(Envelope { cluster_id, from, to: self.id, group: GROUP, secret: self.secret, is_bootstrapping })
     }
 
     /// Returns true if the peer has confirmed `secret` as its own.

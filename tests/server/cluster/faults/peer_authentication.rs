@@ -36,7 +36,7 @@ struct SpoofedPeer {
 impl SpoofedPeer {
     async fn connect(cluster: &Cluster, from: u64, to: usize) -> Self {
         let cluster_id = cluster.member(to).server().node().status().cluster_id;
-        let envelope = peer::Envelope { cluster_id, from, to: cluster.member(to).id(), group: 0, secret: 0 };
+        let envelope = peer::Envelope { cluster_id, from, to: cluster.member(to).id(), ..Default::default() };
         let client = PeerClient::new(Endpoint::from_shared(peer_url(cluster, to)).expect("a URL").connect_lazy());
         Self { client, envelope: Some(envelope) }
     }

@@ -1,0 +1,203 @@
+//! Keeps a member without data from bootstrapping a second cluster beside its first. Called by
+//! `embed` before anything is created; `self_heal` has its own rounds.
+//!
+//! `--initial-cluster` does not name the members that joined later. For the first member of a grown
+//! cluster, it names no peer to ask. Those members keep calling its peer URL, however, so it
+//! listens there before it bootstraps, and refuses to start if one calls.
+//!
+//! The refusal is recorded in the file `lost-member`, and lasts until the directory has a member. A
+//! supervisor restarts the process, and the calls end as soon as the operator removes the member.
+//!
+//! Silence is no proof. `raft::guards::second_cluster` handles former peers that call later.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use http::{Request, StatusCode};
+use hyper::body::Incoming;
+use tokio::sync::mpsc;
+use tonic::Status;
+
+use super::identity::{initial_members, other_peer_urls, url_strings};
+use super::startup_ports::{REQUEST_BYTES_MAX, StartupPorts, text_response};
+use super::{Error, commands};
+use crate::api::http::peer::etcd_caller;
+use crate::api::middleware::peer_stream::RequestStream;
+use crate::api::router::{Handler, ResponseFuture, format_remote_addr};
+use crate::base::tunable;
+use crate::config::{ClusterState, Config, Url};
+use crate::proto::peer::{BarrierRequest, Envelope};
+use crate::raft::transport::{Dial, fetch_members, first_response_timeout};
+use crate::storage::data_dir::{self, LOST_MEMBER};
+use crate::storage::fs::{Disk, RealDisk};
+use crate::tls::Transports;
+
+/// Election timeouts for which a member listens before it bootstraps a cluster. A running cluster
+/// calls a missing member at least once per election timeout, and that call may need a second dial.
+const LISTEN_ELECTION_TIMEOUTS: u32 = 3;
+const LISTENING: &str = "listening for former peers before bootstrapping a new cluster";
+
+/// Returns the time for which a member listens before it bootstraps a cluster.
+pub(super) fn listen_time(config: &Config) -> Duration {
+    Duration::from_millis(config.election_timeout_ms) * LISTEN_ELECTION_TIMEOUTS
+}
+
+/// Rejects a bootstrap in a directory whose earlier start has found former peers.
+///
+/// # Errors
+/// [`Error::Initial`] in that case, or an I/O error.
+pub fn reject_lost_member(config: &Config, disk: &dyn Disk) -> Result<(), Error> {
+    // A member that joins or heals is the remedy, and `self_heal` reads the file itself.
+    let is_applicant = config.autopilot().self_heal || config.autopilot().spare;
+    let bootstraps = config.initial_cluster_state == ClusterState::New && !is_applicant;
+    let Some(dir) = config.data_dir.as_ref().filter(|_| bootstraps) else { return Ok(()) };
+    match data_dir::read_evidence(disk, &dir.join(LOST_MEMBER))? {
+        Some(evidence) => Err(refusal(config, &evidence)),
+        None => Ok(()),
+    }
+}
+
+/// Listens at the peer URLs of a member without data, if it is about to bootstrap a cluster and a
+/// former peer could reach it. The ports are free again afterwards.
+///
+/// # Errors
+/// [`Error::Initial`] if a member of another cluster calls, or an error of the listeners.
+pub async fn listen(config: &Config, transports: &Transports, dial: &Arc<dyn Dial>) -> Result<(), Error> {
+    let Some(dir) = config.data_dir.as_ref().filter(|_| must_listen(config)) else { return Ok(()) };
+    let (calls, mut first_call) = mpsc::channel(1);
+    let mut ports = StartupPorts::new(config, transports);
+    ports.listen_for_peers(Arc::new(PeerPort { founders: initial_members(config).into_keys().collect(), calls }))?;
+    tracing::info!(duration = ?listen_time(config), "{LISTENING}");
+    let call = tokio::time::timeout(listen_time(config), first_call.recv()).await;
+    ports.close().await?;
+    let Ok(Some(evidence)) = call else { return Ok(()) };
+    if has_been_bootstrapped(config, dial).await {
+        // The other initial members have bootstrapped this cluster, and added the caller.
+        return Ok(());
+    }
+    if let Err(error) = data_dir::mark_lost_member(&RealDisk, dir, &evidence) {
+        tracing::error!(%error, "cannot record the refusal; stop restarting this member until it can join");
+    }
+    Err(refusal(config, &evidence))
+}
+
+/// Returns true if a member without data bootstraps a cluster at an address that peers can have
+/// known. A port that the system picks differs from start to start. A loopback listener without a
+/// configured peer URL is what trials and tests use, so it is left to the guard for later calls.
+fn must_listen(config: &Config) -> bool {
+    let has_own_url = config.initial_advertise_peer_urls != Config::default().initial_advertise_peer_urls
+        || ["initial-advertise-peer-urls", "initial-cluster"].iter().any(|flag| config.settings.contains_key(flag));
+    let is_reachable = |url: &Url| url.port() != Some(0) && (has_own_url || url.is_exposed());
+    config.initial_cluster_state == ClusterState::New
+        && config.listen_peer_urls.iter().any(is_reachable)
+        && !tunable::skips_listening()
+}
+
+/// Returns true if another initial member has a history of the cluster that the flags describe.
+async fn has_been_bootstrapped(config: &Config, dial: &Arc<dyn Dial>) -> bool {
+    let timeout = first_response_timeout(&**dial);
+    let requests = other_peer_urls(config).map(|urls| fetch_members(dial.clone(), url_strings(urls), false, timeout));
+    let mut lists = join_all(requests).await.into_iter().flatten();
+    lists.any(|list| list.cluster_id == config.cluster_id() && list.lineage.is_some_and(|lineage| lineage.id != 0))
+}
+
+fn refusal(config: &Config, evidence: &str) -> Error {
+    Error::Initial(format!(
+        "refusing to bootstrap an empty cluster, because a running cluster has a member at this address ({evidence}). \
+         Check --data-dir and its mount. If that member's data is lost, {}. To create a new cluster instead, stop \
+         the members of that one for good, and run {}",
+        commands::REPLACE_MEMBER,
+        commands::remove_file(config, LOST_MEMBER)
+    ))
+}
+
+/// Rejects every request, and describes the callers that belong to a running cluster.
+#[derive(Clone)]
+struct PeerPort {
+    /// The IDs of the initial members, which call each other while they bootstrap. The handshake
+    /// stops a member that has served with them before (`raft::guards::history`).
+    founders: BTreeSet<u64>,
+    calls: mpsc::Sender<String>,
+}
+
+impl PeerPort {
+    fn report(&self, evidence: String) {
+        // The first call is enough.
+        self.calls.try_send(evidence).ok();
+    }
+
+    async fn report_sender(&self, body: Incoming, address: &str) {
+        // This type has only the envelope, with which the other requests begin too.
+        let first = RequestStream::<BarrierRequest, _>::new(body, REQUEST_BYTES_MAX).next().await;
+        if let Some(Ok(BarrierRequest { envelope: Some(Envelope { cluster_id, from, to, is_bootstrapping, .. }) })) =
+            first
+            && !is_bootstrapping
+            && !self.founders.contains(&from)
+        {
+            self.report(format!("member {from:x} of cluster {cluster_id:x} called member {to:x} from {address}"));
+        }
+    }
+}
+
+impl Handler for PeerPort {
+    fn call(&self, request: Request<Incoming>, remote_addr: Option<SocketAddr>) -> ResponseFuture {
+        let (port, address) = (self.clone(), format_remote_addr(remote_addr));
+        Box::pin(async move {
+            let path = request.uri().path();
+            match path.strip_prefix("/kelson_peer.Peer/") {
+                // Makes the peer fall back to unary calls.
+                Some("Talk") => return Status::unimplemented("Talk").into_http(),
+                Some("Append" | "Confirm" | "Heartbeat" | "Vote") => {
+                    port.report_sender(request.into_body(), &address).await;
+                }
+                Some(_) => {}
+                None => {
+                    if let Some((cluster_id, from)) = etcd_caller(&request) {
+                        port.report(format!(
+                            "member {from:x} of the etcd cluster {cluster_id:x} called from {address}"
+                        ));
+                    }
+                    return text_response(StatusCode::SERVICE_UNAVAILABLE, LISTENING);
+                }
+            }
+            Status::unavailable(LISTENING).into_http()
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_bootstrap_that_a_former_peer_could_reach_listens() {
+        const DEFAULT: &str = "http://localhost:2380";
+        for (case, listen, advertise, expected) in [
+            ("no flags", DEFAULT, DEFAULT, false),
+            ("envtest", "http://localhost:41235", DEFAULT, false),
+            ("the library", "", DEFAULT, false),
+            ("a port that the system picks", "http://0.0.0.0:0", "http://127.0.0.1:0", false),
+            ("kubeadm", "https://10.0.0.1:2380", "https://10.0.0.1:2380", true),
+            ("a cluster on one host", "http://127.0.0.1:12380", "http://127.0.0.1:12380", true),
+            ("behind a sidecar", DEFAULT, "http://a.example:2380", true),
+            ("after etcdctl member update", "http://0.0.0.0:2380", DEFAULT, true),
+            ("a Unix socket", "unix://a:2380", "unix://a:2380", true),
+        ] {
+            let mut config = Config {
+                listen_peer_urls: Url::parse_list(listen).unwrap(),
+                initial_advertise_peer_urls: Url::parse_list(advertise).unwrap(),
+                ..Config::default()
+            };
+            assert_eq!(must_listen(&config), expected, "{case}");
+            config.initial_cluster_state = ClusterState::Existing;
+            assert!(!must_listen(&config), "{case}, joining");
+        }
+        let mut config = Config::default();
+        config.settings.insert("initial-cluster", format!("default={DEFAULT}"));
+        assert!(must_listen(&config), "the default URL, named in a cluster's flags");
+    }
+}
