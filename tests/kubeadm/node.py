@@ -110,8 +110,8 @@ class Node:
         with (self.root / f"{name}.log").open("a") as log:
             self.processes[name] = subprocess.Popen(command, stdout=log, stderr=log)
 
-    def start_etcd(self) -> None:
-        self.spawn("etcd", self.in_container(*self.pod("etcd")["spec"]["containers"][0]["command"]))
+    def start_etcd(self, *flags: str) -> None:
+        self.spawn("etcd", self.in_container(*self.pod("etcd")["spec"]["containers"][0]["command"], *flags))
 
     def stop_etcd(self, signal: str) -> None:
         """Signals the container's first process, as a runtime does."""

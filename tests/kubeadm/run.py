@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the image under the manifests that kubeadm writes, unedited, through init, join, restart and restore.
+"""Runs the image under the manifests that kubeadm writes, unedited, through init, join, restart, disk loss and restore.
 
 usage: tests/kubeadm/run.py KELSON
 
@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from node import BRIDGE, Image, Node, run, until
+from node import BRIDGE, WAIT_SECONDS_MAX, Image, Node, run, until
 
 ROOT = Path(__file__).resolve().parents[2]
 GUIDE = (ROOT / "deploy/guides/README.md").read_text().split("\n## kubeadm\n")[1].split("\n## ")[0]
@@ -111,6 +111,31 @@ def restart(nodes: list[Node]) -> None:
     print("ok restart: all members after a kill")
 
 
+def lose_first_disk(nodes: list[Node]) -> None:
+    """The first node's manifest describes a new cluster of one, and the kubelet restarts it after every exit."""
+    first, second = nodes[:2]
+
+    def assert_refused() -> None:
+        log = first.root / "etcd.log"
+        log.unlink()
+        first.start_etcd()
+        assert first.processes.pop("etcd").wait(WAIT_SECONDS_MAX) == 1
+        assert "refusing to bootstrap an empty cluster" in log.read_text()
+
+    members = json.loads(second.etcdctl("member list -w json"))["members"]
+    (old_id,) = (member["ID"] for member in members if member["name"] == first.name)
+    first.stop_etcd("KILL")
+    shutil.rmtree(first.data)
+    assert_refused()
+    until(lambda: second.etcdctl(f"member remove {old_id:x}"))
+    assert_refused()
+    until(lambda: second.etcdctl(f"member add {first.name} --peer-urls https://{first.address}:2380"))
+    cluster = ",".join(f"{node.name}=https://{node.address}:2380" for node in nodes)
+    first.start_etcd(f"--initial-cluster={cluster}", "--initial-cluster-state=existing")
+    check(nodes, ["kept"])
+    print("ok lost disk: the first node does not start empty, and rejoins")
+
+
 def restore(nodes: list[Node]) -> None:
     first = nodes[0]
     first.etcdctl("snapshot save /var/lib/etcd/saved.db")
@@ -164,6 +189,7 @@ def test(scratch: Path) -> None:
     check(nodes, ["kept"])
     print("ok join: kubeadm adds and promotes two learners")
     restart(nodes)
+    lose_first_disk(nodes)
     restore(nodes)
     recover_copy(nodes)
 
