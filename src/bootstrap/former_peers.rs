@@ -10,7 +10,6 @@
 //!
 //! Silence is no proof. `raft::guards::second_cluster` handles former peers that call later.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,12 +64,12 @@ pub fn reject_lost_member(config: &Config, disk: &dyn Disk) -> Result<(), Error>
 /// former peer could reach it. The ports are free again afterwards.
 ///
 /// # Errors
-/// [`Error::Initial`] if a member of another cluster calls, or an error of the listeners.
-pub async fn listen(config: &Config, transports: &Transports, dial: &Arc<dyn Dial>) -> Result<(), Error> {
+/// [`Error::Initial`] if a former peer calls, or an error of the listeners.
+pub async fn listen(config: &Arc<Config>, transports: &Transports, dial: &Arc<dyn Dial>) -> Result<(), Error> {
     let Some(dir) = config.data_dir.as_ref().filter(|_| must_listen(config)) else { return Ok(()) };
     let (calls, mut first_call) = mpsc::channel(1);
     let mut ports = StartupPorts::new(config, transports);
-    ports.listen_for_peers(Arc::new(PeerPort { founders: initial_members(config).into_keys().collect(), calls }))?;
+    ports.listen_for_peers(Arc::new(PeerPort { config: config.clone(), calls }))?;
     tracing::info!(duration = ?listen_time(config), "{LISTENING}");
     let call = tokio::time::timeout(listen_time(config), first_call.recv()).await;
     ports.close().await?;
@@ -115,31 +114,43 @@ fn refusal(config: &Config, evidence: &str) -> Error {
     ))
 }
 
-/// Rejects every request, and describes the callers that belong to a running cluster.
+/// Returns true if a call with `envelope` shows that the member of `config` had a cluster.
+fn is_former_peer(config: &Config, envelope: &Envelope) -> bool {
+    // The initial members call each other while they bootstrap. The handshake stops a member that
+    // has served with them before (`raft::guards::history`).
+    let is_initial_member = initial_members(config).contains_key(&envelope.from);
+    // As in etcd, a full member list with a new token replaces a cluster at the same addresses. The
+    // flags of a lone member may instead be left over from before a restore or a change of address.
+    let is_replaced = other_peer_urls(config).next().is_some()
+        && envelope.cluster_id != config.cluster_id()
+        && envelope.to != config.member_id();
+    !envelope.is_bootstrapping && !is_initial_member && !is_replaced
+}
+
+/// Rejects every request, and describes the calls of former peers.
 #[derive(Clone)]
 struct PeerPort {
-    /// The IDs of the initial members, which call each other while they bootstrap. The handshake
-    /// stops a member that has served with them before (`raft::guards::history`).
-    founders: BTreeSet<u64>,
+    config: Arc<Config>,
     calls: mpsc::Sender<String>,
 }
 
 impl PeerPort {
-    fn report(&self, evidence: String) {
-        // The first call is enough.
-        self.calls.try_send(evidence).ok();
+    fn report(&self, envelope: &Envelope, evidence: String) {
+        if is_former_peer(&self.config, envelope) {
+            // The first call is enough.
+            self.calls.try_send(evidence).ok();
+        }
     }
 
     async fn report_sender(&self, body: Incoming, address: &str) {
         // This type has only the envelope, with which the other requests begin too.
         let first = RequestStream::<BarrierRequest, _>::new(body, REQUEST_BYTES_MAX).next().await;
-        if let Some(Ok(BarrierRequest { envelope: Some(Envelope { cluster_id, from, to, is_bootstrapping, .. }) })) =
-            first
-            && !is_bootstrapping
-            && !self.founders.contains(&from)
-        {
-            self.report(format!("member {from:x} of cluster {cluster_id:x} called member {to:x} from {address}"));
-        }
+        let Some(Ok(BarrierRequest { envelope: Some(envelope) })) = first else { return };
+        let Envelope { cluster_id, from, to, .. } = envelope;
+        self.report(
+            &envelope,
+            format!("member {from:x} of cluster {cluster_id:x} called member {to:x} from {address}"),
+        );
     }
 }
 
@@ -157,9 +168,10 @@ impl Handler for PeerPort {
                 Some(_) => {}
                 None => {
                     if let Some((cluster_id, from)) = etcd_caller(&request) {
-                        port.report(format!(
-                            "member {from:x} of the etcd cluster {cluster_id:x} called from {address}"
-                        ));
+                        let evidence =
+                            format!("member {from:x} of the etcd cluster {cluster_id:x} called from {address}");
+                        // There is no handshake with etcd, so its initial members count too.
+                        port.report(&Envelope { cluster_id, ..Envelope::default() }, evidence);
                     }
                     return text_response(StatusCode::SERVICE_UNAVAILABLE, LISTENING);
                 }
@@ -172,6 +184,28 @@ impl Handler for PeerPort {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_member_of_a_running_cluster_is_a_former_peer() {
+        let lone = Config::default();
+        let mut listed = Config::default();
+        listed.initial_cluster.insert("b".into(), Url::parse_list("http://127.0.0.1:1").unwrap());
+        for (config, has_peers) in [(lone, false), (listed, true)] {
+            let (cluster_id, to) = (config.cluster_id(), config.member_id());
+            let later = Envelope { cluster_id, from: 99, to, ..Envelope::default() };
+            let initial = initial_members(&config).into_keys().find(|id| *id != to).unwrap_or(to);
+            for (case, envelope, expected) in [
+                ("a member that joined later", later, true),
+                ("a restored cluster", Envelope { cluster_id: 1, ..later }, true),
+                ("this member was replaced once", Envelope { to: 1, ..later }, true),
+                ("another token", Envelope { cluster_id: 1, to: 1, ..later }, !has_peers),
+                ("an initial member", Envelope { from: initial, ..later }, false),
+                ("a newcomer with wrong flags", Envelope { cluster_id: 1, is_bootstrapping: true, ..later }, false),
+            ] {
+                assert_eq!(is_former_peer(&config, &envelope), expected, "{case}, has_peers: {has_peers}");
+            }
+        }
+    }
 
     #[test]
     fn only_a_bootstrap_that_a_former_peer_could_reach_listens() {

@@ -181,20 +181,31 @@ async fn initial_members_bootstrap_one_by_one_and_after_the_cluster_has_grown() 
     assert_replicated(&members[2..], &keys("first")).await;
 }
 
+/// etcd's `TestInPlaceRecovery` does this.
 #[tokio::test]
-async fn an_initial_member_with_the_wrong_token_does_not_hold_up_the_others() {
+async fn a_cluster_with_a_new_token_replaces_another_one_member_at_a_time() {
     let root = tempfile::tempdir().unwrap();
-    let mut members = ["a", "b", "c"].map(|name| Member::new(KELSON, root.path(), name));
-    let cluster = initial_cluster(&members);
-    members[0].environment.push(("ETCD_INITIAL_CLUSTER_TOKEN", "mistyped".to_owned()));
-    members[0].start(&cluster, "new");
-    until("the first member calls the others", async || members[0].log().contains("serving peer traffic")).await;
-    for member in &mut members[1..] {
-        member.listens_before_bootstrap = true;
-        member.start(&cluster, "new");
+    let mut members = grown_cluster(root.path(), 3, 3, &[]).await;
+    for member in &mut members[..2] {
+        wipe(member);
+        member.environment.push(("ETCD_INITIAL_CLUSTER_TOKEN", "new".to_owned()));
+        member.restart();
+        until("the member has listened", async || member.log().contains("serving peer traffic")).await;
     }
-    members[1].ready().await;
-    members[2].ready().await;
+    members[0].ready().await;
+    assert_eq!(members[0].client().get(0, "first").await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn a_newcomer_with_the_state_new_does_not_hold_up_a_bootstrap() {
+    let root = tempfile::tempdir().unwrap();
+    let mut members = ["a", "b"].map(|name| Member::new(KELSON, root.path(), name));
+    let cluster = initial_cluster(&members);
+    members[1].start(&cluster, "new");
+    until("the newcomer calls", async || members[1].log().contains("failed to connect to a peer")).await;
+    members[0].listens_before_bootstrap = true;
+    members[0].start_alone();
+    members[0].ready().await;
 }
 
 /// The newcomers compute the first member's ID from its URL, and bootstrap a cluster of their own.
