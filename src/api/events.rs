@@ -42,8 +42,7 @@ impl EventLog {
         let mut previous = Observation { leader: None, alarms: BTreeSet::new(), ..Observation::of(&node) };
         self.record(&node, &previous, vec!["This member started".to_owned()]);
         loop {
-            let mut current = Observation::of(&node);
-            current.require_responses(&previous, |id| node.peers().get(id)?.time_since_response());
+            let current = Observation::of(&node);
             self.record(&node, &current, current.changes_since(&previous));
             previous = current;
             tokio::time::sleep(node.meter().clock.until_next(INTERVAL)).await;
@@ -74,7 +73,6 @@ impl EventLog {
 
 /// The facts whose changes are events.
 struct Observation {
-    taken_at: Duration,
     /// The leader's ID and term.
     leader: Option<(u64, u64)>,
     members: BTreeMap<u64, MemberStatus>,
@@ -86,22 +84,9 @@ impl Observation {
     fn of(node: &Node) -> Self {
         let status = node.status();
         Self {
-            taken_at: node.meter().clock.now(),
             leader: status.leader.map(|id| (id, status.term)),
             members: autopilot::status(node).members.into_iter().map(|member| (member.id, member)).collect(),
             alarms: node.store().alarms().iter().map(|alarm| (alarm.member_id, alarm.alarm().as_str_name())).collect(),
-        }
-    }
-
-    /// Keeps a member unreachable until it responds, because the host of a frozen process still
-    /// accepts connections.
-    fn require_responses(&mut self, previous: &Self, silence_of: impl Fn(u64) -> Option<Duration>) {
-        let period = self.taken_at.saturating_sub(previous.taken_at) + INTERVAL;
-        for (id, member) in &mut self.members {
-            let was_unreachable = previous.members.get(id).is_some_and(|earlier| !earlier.is_reachable);
-            if was_unreachable && silence_of(*id).is_some_and(|silence| silence > period) {
-                member.is_reachable = false;
-            }
         }
     }
 
@@ -143,25 +128,5 @@ impl Observation {
             texts.push(format!("Alarm {alarm} was cleared on {}", previous.name(*id)));
         }
         texts
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn observation(seconds: u64, is_reachable: bool) -> Observation {
-        let members = BTreeMap::from([(7, MemberStatus { id: 7, is_reachable, ..MemberStatus::default() })]);
-        Observation { taken_at: Duration::from_secs(seconds), leader: None, members, alarms: BTreeSet::new() }
-    }
-
-    #[test]
-    fn a_connection_without_a_new_response_is_no_recovery() {
-        let previous = observation(10, false);
-        for (silence_seconds, expected) in [(7, ""), (0, "Member 7 became reachable")] {
-            let mut current = observation(11, true);
-            current.require_responses(&previous, |_| Some(Duration::from_secs(silence_seconds)));
-            assert_eq!(current.changes_since(&previous).concat(), expected);
-        }
     }
 }

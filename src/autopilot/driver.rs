@@ -105,7 +105,7 @@ async fn poll(node: &Node, id: u64) -> Sample {
             Sample::Report(report)
         }
         Err(error) if is_unimplemented(&error) => Sample::Unimplemented,
-        Err(_) if local::has_responded(node, id, node.election_timeout()) => Sample::Busy,
+        Err(_) if peer.is_reachable() && peer.has_responded_within(node.election_timeout()) => Sample::Busy,
         Err(_) => Sample::Unreachable,
     }
 }

@@ -21,9 +21,6 @@ const JOINS_MAX: usize = 16;
 const MEMORY_ROUNDS: u32 = 10;
 /// Time for which a member that gave up leadership because of its disk does not get it back.
 const DISK_COOLDOWN: Duration = Duration::from_secs(300);
-/// Silence after which a member that is not polled counts as unreachable. It covers two of the
-/// transport's round-trip probes.
-const SILENCE_MAX: Duration = Duration::from_secs(12);
 
 /// A member's autopilot flags.
 #[derive(Clone, Debug, Default)]
@@ -169,7 +166,8 @@ pub(super) fn view(node: &Node) -> View {
             if id == status.member_id {
                 Health { is_reachable: true, report: report(node), ..Health::default() }
             } else {
-                Health { is_reachable: has_responded(node, id, SILENCE_MAX), ..Health::default() }
+                let is_reachable = node.peers().get(id).is_some_and(|peer| peer.is_reachable());
+                Health { is_reachable, ..Health::default() }
             }
         });
         // Probes carry this too, so it is known without polling.
@@ -221,10 +219,4 @@ fn other_history(node: &Node, id: u64) -> Option<u64> {
 /// Those of [`Node::propose`].
 pub async fn publish_profile(node: &Node) -> Result<(), raft::Error> {
     Local::of(node).settings.profile.write(node, node.status().member_id).await
-}
-
-/// Returns true if member `id` is connected and has responded to any call within `period`.
-pub(super) fn has_responded(node: &Node, id: u64, period: Duration) -> bool {
-    let peer = node.peers().get(id).filter(|peer| peer.connected_for().is_some());
-    peer.and_then(|peer| peer.time_since_response()).is_some_and(|silence| silence < period)
 }

@@ -26,9 +26,9 @@ pub struct Peers {
 pub struct PeerMetrics {
     /// 1 while the peer is a member.
     pub known: IntGauge,
-    /// 1 while there is a connection to the peer.
+    /// 1 while the peer is connected and responds.
     pub active: IntGauge,
-    /// Number of times that the last connection to the peer closed.
+    /// Number of times that the peer disconnected or stopped responding.
     pub disconnected: IntCounter,
     /// Bytes sent to the peer.
     pub sent_bytes: IntCounter,
@@ -76,12 +76,12 @@ impl Peers {
             ),
             active: registrar.gauge_vec(
                 "etcd_network_active_peers",
-                "1 for each peer with an open connection.",
+                "1 for each peer that is connected and responds.",
                 &["Local", "Remote"],
             ),
             disconnected: registrar.counter_vec(
                 "etcd_network_disconnected_peers_total",
-                "Times that the last connection to a peer closed.",
+                "Times that a peer disconnected or stopped responding.",
                 &["Local", "Remote"],
             ),
             sent_bytes: registrar.counter_vec("etcd_network_peer_sent_bytes_total", "Bytes sent to peers.", &["To"]),

@@ -10,10 +10,11 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::HEALTH_INTERVAL;
 use super::error::Error;
 use super::guards::hang_monitor::{HangMonitor, SAMPLE_INTERVAL};
 use super::leadership::LeaderTracker;
-use super::replica::{HEALTH_INTERVAL, Replica};
+use super::replica::Replica;
 
 /// Time limit for a transfer, in election timeouts.
 const TRANSFER_ELECTION_TIMEOUTS: u32 = 3;
@@ -150,11 +151,12 @@ impl LeaderTransfer {
     }
 
     /// Returns true if member `id` is connected, has responded recently and has a working disk.
+    /// Meant for the leader, whose heartbeats keep the responses recent.
     pub fn is_active(&self, id: u64) -> bool {
-        !self.hang_monitor.is_disk_hung(id)
-            && self
-                .time_since_response(id)
-                .is_some_and(|elapsed| elapsed < HEALTH_INTERVAL.min(self.replica.election_timeout() * 5))
+        // The lower bound covers several heartbeats, however long their interval is.
+        let election_timeout = self.replica.election_timeout();
+        let silence_max = HEALTH_INTERVAL.clamp(election_timeout, election_timeout * 5);
+        !self.hang_monitor.is_disk_hung(id) && self.time_since_response(id).is_some_and(|elapsed| elapsed < silence_max)
     }
 
     /// Returns the time since member `id` last responded, or `None` if it is not connected.

@@ -30,9 +30,9 @@ use super::guards::hang_monitor::HangMonitor;
 use super::leader_transfer::LeaderTransfer;
 use super::leadership::LeaderTracker;
 use super::reads::Reads;
-use super::replica::{HEALTH_INTERVAL, Replica};
+use super::replica::Replica;
 use super::transport::CallError;
-use super::{Leadership, error};
+use super::{HEALTH_INTERVAL, Leadership, error};
 use crate::config::{Url, ids};
 use crate::logging::field_list;
 use crate::metrics::AutopilotAction;
@@ -89,13 +89,13 @@ pub enum Error {
     /// The started members would not form a quorum after the change.
     #[error("re-configuration failed due to not enough started members")]
     NotEnoughStarted = 3,
-    /// A voter cannot be reached.
+    /// Too few voters are healthy.
     #[error("unhealthy cluster")]
     Unhealthy = 4,
     /// The member to promote is a voter.
     #[error("can only promote a learner member")]
     NotLearner = 5,
-    /// The learner lags too far behind.
+    /// The learner lags too far behind, or does not respond.
     #[error("can only promote a learner member which is in sync with leader")]
     LearnerNotReady = 6,
     /// The cluster already has `--max-learners` learners.
@@ -330,6 +330,10 @@ impl MembershipChanges {
 
     async fn commit_change(&self, change: Change) -> Result<Option<AppliedChange>, ChangeError> {
         let promoted = if let Change::Promote(id) = change { Some(id) } else { None };
+        // A new leader may still await the responses to its first heartbeats.
+        if self.replica.members().iter().any(|member| self.is_stable(member.id) && !self.is_active(member.id)) {
+            self.replica.peers.probe().await;
+        }
         let (written, added) = {
             // Serialize changes, so that the validation still holds when the entry is written.
             let _guard = self.membership_lock.lock().await;
@@ -568,7 +572,7 @@ impl MembershipChanges {
             return Err(Error::NotEnoughStarted);
         }
         // As in etcd, this also rejects a learner, although learners do not affect the quorum.
-        if voters.len() > 1 && self.count_connected(&voters) < quorum(voters.len() + 1) {
+        if voters.len() > 1 && self.count_healthy(&voters) < quorum(voters.len() + 1) {
             return Err(Error::Unhealthy);
         }
         Ok(())
@@ -623,12 +627,13 @@ impl MembershipChanges {
         // A member that is down is not part of the active quorum, so removing it is safe.
         let is_down = id != self.replica.identity.member_id
             && self.replica.peers.get(id).is_none_or(|peer| peer.connected_for().is_none());
-        // A member with a hung disk may still be needed, unless the others have a quorum.
-        if is_down || self.hang_monitor.is_disk_hung(id) && self.count_connected(others) >= quorum(others.len() + 1) {
+        // A member that is silent or has a hung disk may still be needed, unless the others have a
+        // quorum.
+        if is_down || !self.is_active(id) && self.count_healthy(others) >= quorum(others.len() + 1) {
             return Ok(());
         }
         let voters: Vec<_> = members.iter().filter(|member| !member.is_learner).collect();
-        if self.count_connected(&voters) < 1 + quorum(voters.len() - 1) { Err(Error::Unhealthy) } else { Ok(()) }
+        if self.count_healthy(&voters) < 1 + quorum(voters.len() - 1) { Err(Error::Unhealthy) } else { Ok(()) }
     }
 
     fn check_promote(&self, members: &[pb::Member], id: u64) -> Result<(), Error> {
@@ -637,7 +642,9 @@ impl MembershipChanges {
             return Err(Error::NotLearner);
         }
         let (last, matched) = self.replica.replication_progress(id);
-        if !is_started(member) || matched.is_none_or(|matched| matched * 100 < last * READY_PERCENT) {
+        let is_lagging = matched.is_none_or(|matched| matched * 100 < last * READY_PERCENT);
+        // In an idle cluster, a learner that has died does not fall behind.
+        if !is_started(member) || is_lagging || !self.is_active(id) {
             return Err(Error::LearnerNotReady);
         }
         if self.replica.options.strict_reconfig_check {
@@ -653,25 +660,27 @@ impl MembershipChanges {
 
     /// Returns true if all other voters have been connected long enough for a membership change.
     pub fn is_fully_connected(&self) -> bool {
-        let members = self.replica.members();
-        let voters: Vec<_> = members.iter().filter(|member| !member.is_learner).collect();
-        self.count_connected(&voters) == voters.len()
+        self.replica.members().iter().all(|member| member.is_learner || self.is_stable(member.id))
     }
 
-    /// Counts the `members` that have been connected long enough to be healthy, and have a working
-    /// disk. This member is always connected.
-    fn count_connected(&self, members: &[&pb::Member]) -> usize {
+    /// Counts the `members` on which a change can rely.
+    fn count_healthy(&self, members: &[&pb::Member]) -> usize {
+        members.iter().filter(|member| self.is_stable(member.id) && self.is_active(member.id)).count()
+    }
+
+    /// Returns true if member `id` is this member, or has been connected long enough to be healthy.
+    fn is_stable(&self, id: u64) -> bool {
         let min_duration = HEALTH_INTERVAL.min(self.replica.election_timeout() * 5);
-        let is_connected = |id: u64| {
-            id == self.replica.identity.member_id
-                || self
-                    .replica
-                    .peers
-                    .get(id)
-                    .and_then(|peer| peer.connected_for())
-                    .is_some_and(|time| time > min_duration)
-        };
-        members.iter().filter(|member| is_connected(member.id) && !self.hang_monitor.is_disk_hung(member.id)).count()
+        id == self.replica.identity.member_id
+            || self.replica.peers.get(id).and_then(|peer| peer.connected_for()).is_some_and(|time| time > min_duration)
+    }
+
+    /// Like [`LeaderTransfer::is_active`], but this member needs only a working disk.
+    fn is_active(&self, id: u64) -> bool {
+        match id == self.replica.identity.member_id {
+            true => !self.hang_monitor.is_disk_hung(id),
+            false => self.transfer.is_active(id),
+        }
     }
 
     /// Derives a member ID from the URLs and the time, as etcd does. Advances the time while the ID
@@ -726,7 +735,7 @@ impl MembershipChanges {
                     self.allow_log_revert(id, true).await;
                     continue;
                 }
-                if !becomes_voter || matched + PROMOTE_LAG_MAX < target {
+                if !becomes_voter || matched + PROMOTE_LAG_MAX < target || !self.is_active(id) {
                     continue;
                 }
                 match self.auto_promote(id).await {

@@ -113,6 +113,9 @@ const TERM_JUMP_MAX: u64 = 1 << 32;
 /// Interval between round-trip probes of all peers, like etcd's prober. A new peer triggers a probe
 /// immediately.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// Time for which a member must be continuously connected to count as healthy (etcd's
+/// `HealthInterval`), and time without a response after which it no longer does.
+const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// This member's IDs and current term, as reported in every response header.
 #[derive(Debug)]

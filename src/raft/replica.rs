@@ -22,10 +22,6 @@ use crate::persist::{Storage, raft_types};
 use crate::proto::{etcdserverpb as pb, peer};
 use crate::state::Store;
 
-/// Time for which a member must be continuously connected to count as healthy (etcd's
-/// `HealthInterval`).
-pub(super) const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
-
 /// This member's Raft instance, log, state and transport. It has no mutable state of its own: that
 /// belongs in the component that maintains it.
 pub(super) struct Replica {

@@ -77,7 +77,7 @@ impl Failover {
             sleep(self.replica.election_timeout()).await;
             if let Some(vote) = self.replica.log_store.vote()
                 && let Some(leader) = self.replica.peers.get(vote.leader_id.voted_for)
-                && !(leader.is_connected() && has_responded_within(&leader, PROBE_INTERVAL))
+                && !(leader.is_connected() && leader.has_responded_within(PROBE_INTERVAL))
             {
                 self.campaign_while_unreachable(&leader, vote).await;
                 *self.unreachable.lock() = None;
@@ -92,7 +92,7 @@ impl Failover {
         while self.tracker.while_led_by(leader.id, can_call(leader, limit)).await == Some(false)
             && self.tracker.leadership().leader == Some(leader.id)
             && self.replica.log_store.vote() == Some(vote)
-            && !has_responded_within(leader, started.elapsed())
+            && !leader.has_responded_within(started.elapsed())
         {
             if started.elapsed() >= limit {
                 *self.unreachable.lock() = Some(vote);
@@ -239,8 +239,4 @@ impl Failover {
 async fn can_call(peer: &Peer, timeout: Duration) -> bool {
     let request = ConfirmRequest { envelope: peer.envelope(), ..ConfirmRequest::default() };
     peer.call_control(timeout, &request).await.is_ok()
-}
-
-fn has_responded_within(peer: &Peer, period: Duration) -> bool {
-    peer.time_since_response().is_some_and(|elapsed| elapsed < period)
 }

@@ -1,5 +1,8 @@
-//! Connection and byte counters for each peer, used for metrics, for the health check of
+//! Connection state and byte counters for each peer, used for metrics, for the health check of
 //! membership changes, and to detect a dead leader.
+//!
+//! An open connection does not make a peer active, because a proxy accepts connections for a dead
+//! member, and so does the kernel of a frozen one. Only a response does.
 //!
 //! The stream wrapper does not buffer. The HTTP/2 task already coalesces everything queued for a
 //! peer by the time it runs, including a call's headers and message.
@@ -33,6 +36,8 @@ pub struct ConnStats {
     connected_since_ms: AtomicU64,
     /// The time at which the last connection closed. `None` while one is open.
     disconnected_at: Mutex<Option<Instant>>,
+    /// See [`ConnStats::is_active`]. Locked while the metrics and the log follow a change.
+    is_active: Mutex<bool>,
     /// Signalled when the last connection closes.
     disconnected: Arc<Notify>,
     clock: Clock,
@@ -47,6 +52,7 @@ impl ConnStats {
             open_count: AtomicU64::new(0),
             connected_since_ms: AtomicU64::new(0),
             disconnected_at: Mutex::new(None),
+            is_active: Mutex::new(false),
             disconnected,
             clock,
             metrics,
@@ -64,12 +70,35 @@ impl ConnStats {
         self.disconnected_at.lock().map(|at| at.elapsed())
     }
 
+    /// Returns true if the peer has responded, and has neither disconnected nor fallen silent since.
+    pub fn is_active(&self) -> bool {
+        *self.is_active.lock()
+    }
+
+    /// Marks the peer as active after a response, unless the last connection has closed meanwhile.
+    pub fn activate(&self) {
+        let mut is_active = self.is_active.lock();
+        if !*is_active && self.open_count.load(Ordering::Acquire) > 0 {
+            *is_active = true;
+            tracing::info!("peer-id" = format!("{:x}", self.id), "peer became active");
+            self.metrics.active.set(1);
+        }
+    }
+
+    /// Marks the peer as inactive until its next response.
+    pub fn deactivate(&self) {
+        let mut is_active = self.is_active.lock();
+        if std::mem::take(&mut *is_active) {
+            tracing::warn!("peer-id" = format!("{:x}", self.id), "peer became inactive (message send to peer failed)");
+            self.metrics.active.set(0);
+            self.metrics.disconnected.inc();
+        }
+    }
+
     fn on_open(&self) {
         if self.open_count.fetch_add(1, Ordering::AcqRel) == 0 {
             self.connected_since_ms.store(self.clock.now().as_millis() as u64 + 1, Ordering::Release);
             *self.disconnected_at.lock() = None;
-            tracing::info!("peer-id" = format!("{:x}", self.id), "peer became active");
-            self.metrics.active.set(1);
         }
     }
 
@@ -78,9 +107,7 @@ impl ConnStats {
             self.connected_since_ms.store(0, Ordering::Release);
             *self.disconnected_at.lock() = Some(Instant::now());
             self.disconnected.notify_one();
-            tracing::warn!("peer-id" = format!("{:x}", self.id), "peer became inactive (message send to peer failed)");
-            self.metrics.active.set(0);
-            self.metrics.disconnected.inc();
+            self.deactivate();
         }
     }
 }

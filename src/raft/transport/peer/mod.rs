@@ -21,7 +21,6 @@ use crate::metrics;
 use crate::persist::raft_types::{LogId, Vote};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::peer::{self, Envelope};
-use crate::raft::Identity;
 use crate::raft::transport::acks::{Acks, RollbackEvidence};
 use crate::raft::transport::addresses::Addresses;
 use crate::raft::transport::codec::Malformed;
@@ -32,6 +31,7 @@ use crate::raft::transport::dial::dial_any;
 use crate::raft::transport::lineage::Lineage;
 use crate::raft::transport::restore_digest::Origin;
 use crate::raft::transport::tie_break::TieBreak;
+use crate::raft::{HEALTH_INTERVAL, Identity};
 
 /// Minimum interval between redials while the peer's address reaches the wrong member.
 const REDIAL_INTERVAL: Duration = Duration::from_secs(1);
@@ -331,6 +331,17 @@ impl Peer {
         Some(self.clock.now().saturating_sub(Duration::from_millis(response_ms)))
     }
 
+    /// Returns true if the peer has responded to any call within `period`.
+    pub fn has_responded_within(&self, period: Duration) -> bool {
+        self.time_since_response().is_some_and(|elapsed| elapsed < period)
+    }
+
+    /// Returns true if the peer has responded, and has neither disconnected nor missed a probe
+    /// since. Unlike the age of a response, this also suits followers, which seldom call each other.
+    pub fn is_reachable(&self) -> bool {
+        self.stats.is_active() && self.connected_for().is_some()
+    }
+
     /// Returns how long the peer has been continuously connected, or `None` if it is disconnected.
     pub fn connected_for(&self) -> Option<Duration> {
         self.stats.connected_for().filter(|_| self.is_outbound_open() && self.is_inbound_open())
@@ -373,6 +384,7 @@ impl Peer {
     /// Records that the peer has responded.
     pub fn record_response(&self) {
         self.last_response_ms.store(self.clock.now().as_millis() as u64 + 1, Ordering::Relaxed);
+        self.stats.activate();
     }
 
     /// Records the round-trip time of a request sent at `started`.
@@ -451,7 +463,12 @@ impl Peer {
         let (started, timeout) = (self.now(), self.response_timeout * 2);
         match self.call_control(timeout, &request).await {
             Ok(response) => self.set_disk_hung(response.is_disk_hung),
-            Err(failure) => return tracing::debug!(%failure, "peer probe failed"),
+            Err(failure) => {
+                if !self.has_responded_within(HEALTH_INTERVAL) {
+                    self.stats.deactivate();
+                }
+                return tracing::debug!(%failure, "peer probe failed");
+            }
         }
         self.record_round_trip(started);
         // The dialer logs its failures, and a slow dial continues after the timeout.

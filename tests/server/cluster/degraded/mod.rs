@@ -3,6 +3,7 @@
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod libc_faults;
 mod links;
+mod silent_member;
 
 use kelson::Config;
 use kelson::proto::etcdserverpb as pb;
