@@ -19,5 +19,6 @@ mod read_queue;
 pub mod rounds;
 pub mod shell;
 pub mod small_file;
+pub mod startup_files;
 pub mod task;
 pub mod tunable;

@@ -13,6 +13,7 @@ use super::mistakes::{protections, values};
 use super::text::{decode, excerpt, fold_case, stray_character};
 use super::yaml::{self, Node, Scalar, Value};
 use super::{flags, is_secret, legacy};
+use crate::base::startup_files;
 
 /// Limit on the file, and on a list after aliases are expanded.
 const FILE_BYTES_MAX: usize = 16 << 20;
@@ -81,10 +82,12 @@ struct Entries<'a> {
 
 /// Reads a configuration file. Errors include its path.
 pub fn read(path: &Path) -> Result<ConfigBuilder, String> {
-    let mut bytes = Vec::new();
-    File::open(path)
-        .and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes))
-        .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+    let read_file = || {
+        let mut bytes = Vec::new();
+        File::open(path)?.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map(|_| bytes)
+    };
+    let bytes =
+        startup_files::read(path, read_file).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
     if bytes.len() > FILE_BYTES_MAX {
         return Err(format!("{}: expected a configuration file of at most {FILE_BYTES_MAX} bytes", path.display()));
     }
@@ -94,9 +97,11 @@ pub fn read(path: &Path) -> Result<ConfigBuilder, String> {
 fn parse(text: &str) -> Result<ConfigBuilder, String> {
     let mut builder = ConfigBuilder::for_file();
     let document = yaml::parse(text)?;
-    let Some(root) = &document.root else {
-        builder.warn("the configuration file is empty, so every setting has its default".into());
-        return Ok(builder);
+    // A failed template or a drained pipe must not start a new cluster in `default.etcd`.
+    let Some(root) = document.root.as_ref().filter(|root| !matches!(root.value, Value::Scalar(_, Scalar::Null))) else {
+        return Err(
+            "the configuration file is empty; expected settings in its first document, or {} for the defaults".into()
+        );
     };
     let mut entries = Entries::default();
     entries.collect(&mut builder, "", root)?;
@@ -385,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn values_of_wrong_type_are_rejected() {
+    fn empty_files_and_values_of_wrong_type_are_rejected() {
         for (text, part) in [
             ("watch-progress-notify-interval: 10m", "whole nanoseconds"),
             ("pre-vote: maybe", "true or false"),
@@ -393,6 +398,9 @@ mod tests {
             ("name: {a: b}", "expected one value"),
             ("- a", "expected keys and values"),
             ("a: [", ""),
+            ("", "file is empty"),
+            ("# name: a\n", "file is empty"),
+            ("---\n---\nname: a", "file is empty"),
         ] {
             let error = parse(text).err().unwrap_or_else(|| panic!("{text} was accepted"));
             assert!(error.contains(part), "{text}: {error}");

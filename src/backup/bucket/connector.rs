@@ -25,7 +25,7 @@ use super::listing::ListingFilter;
 use super::redirect::{Redirects, Signer};
 use super::stall;
 use crate::base::os;
-use crate::base::small_file;
+use crate::base::{small_file, startup_files};
 use crate::config::tls::BucketTrust;
 
 /// Covers the TCP and TLS handshakes.
@@ -125,7 +125,8 @@ fn roots(env: &Environment, trust: &BucketTrust) -> Result<RootCertStore, String
         }
     };
     if let Some(path) = env.get(ca_variable) {
-        let pem = small_file::read(path).map_err(|error| format!("{ca_variable}: cannot read {path}: {error}"))?;
+        let pem = startup_files::read(path.as_ref(), || small_file::read(path))
+            .map_err(|error| format!("{ca_variable}: cannot read {path}: {error}"))?;
         add(&format!("{ca_variable}: {path}"), crate::config::text::decode_lines(&pem).as_bytes())?;
     }
     if let Some(pem) = env.get(proxy_variable) {

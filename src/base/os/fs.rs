@@ -169,6 +169,20 @@ pub fn is_mount_point(dir: &Path) -> bool {
     dir.parent().is_none_or(|parent| device(parent) != device(dir))
 }
 
+/// Creates a file without a name, in memory. The fallback creates it in the temporary directory.
+///
+/// # Errors
+/// Returns the OS error.
+pub fn anonymous_file() -> io::Result<File> {
+    #[cfg(target_os = "linux")]
+    if super::is_linux()
+        && let Ok(file) = rustix::fs::memfd_create("kelson", rustix::fs::MemfdFlags::CLOEXEC)
+    {
+        return Ok(file.into());
+    }
+    tempfile::tempfile()
+}
+
 /// Returns an identifier that changes when the machine restarts. The fallback returns `None`.
 pub fn boot_id() -> Option<String> {
     read_kernel_file("/proc/sys/kernel/random/boot_id")

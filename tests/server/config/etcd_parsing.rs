@@ -41,6 +41,8 @@ const LENIENT_SETTINGS: &[&str] = &[
 const MISPLACED_NAME: &str = "client-transport-security: {name: a, snapshot-count: x}";
 /// A file that etcd 3.7 ignores. kelson applies it, as earlier releases of etcd do.
 const OLD_GATE: &str = "experimental-initial-corrupt-check: true";
+/// Files without settings, for which etcd uses its defaults. kelson rejects them.
+const EMPTY_FILES: [&str; 4] = ["", "# empty", "---", "null"];
 /// Parts of requests that etcd rejects and kelson accepts.
 const LENIENT_JSON: &[&str] = &[r#""+7000""#, r#""07000""#, r#""08000""#, r#""YQ=""#, r#""YQ==\n""#, r#""YQ\r\n""#];
 /// Quoted numbers that etcd truncates at the first delimiter, and kelson rejects.
@@ -55,6 +57,10 @@ fn recorded(name: &str) -> Vec<Value> {
 
 fn string(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
+}
+
+fn is_empty_file(case: &Value) -> bool {
+    EMPTY_FILES.iter().any(|text| case["file"] == *text)
 }
 
 /// Reads the `file`, `args` and `env` of a case as a first start does.
@@ -116,6 +122,7 @@ fn configuration_is_read_as_etcd_reads_it() {
     let mut differences = Vec::new();
     for case in &cases {
         match (load(case), case["etcd"].as_object()) {
+            (result, _) if is_empty_file(case) => assert!(result.unwrap_err().contains("file is empty")),
             (Ok(config), Some(_)) if case["file"] == MISPLACED_NAME => assert_eq!(config.name, "a"),
             (Ok(config), Some(_)) if case["file"] == OLD_GATE => {
                 assert!(config.feature_gates.is_on("InitialCorruptCheck"));
@@ -145,7 +152,7 @@ fn configuration_is_read_as_etcd_reads_it() {
 #[test]
 fn a_rejection_names_the_source_the_key_the_value_and_the_expected_form() {
     let mut vague = Vec::new();
-    for case in recorded("config") {
+    for case in recorded("config").into_iter().filter(|case| !is_empty_file(case)) {
         let Err(error) = load(&case) else { continue };
         let index = if case["file"].is_string() { ["etcd.yml: ", "line "] } else { ["", ""] };
         let forms = ["expected", "must", "should be", "the form", "supported values", "invalid YAML"];

@@ -2,23 +2,22 @@
 //! server itself is in the library.
 
 use std::ffi::OsString;
-use std::io;
-use std::os::unix::process::CommandExt as _;
-use std::path::Path;
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 
 use kelson::Config;
 use kelson::config::{self, Parsed};
-use kelson::internal::base::{log_backlog, os};
 use kelson::internal::raft::transport::REMOVED;
 
 use crate::console::{print, print_error, print_stderr};
 use crate::process::notify::notify_service_manager;
 use crate::process::startup::{block_on, init_log};
-use crate::process::{memory_tuning, signals, sled_workaround};
+use crate::process::{memory_tuning, restart, signals, sled_workaround};
 
 /// Runs `kelson [server] [flags]`.
 pub fn run(args: Vec<OsString>, help: fn() -> String) -> ExitCode {
+    if let Err(error) = restart::retain_startup_files() {
+        return print_error(&format!("cannot read the configuration from before the restart: {error}"));
+    }
     let redacted = config::without_passwords(&args);
     let (mut config, warnings) = match Config::from_args(args, std::env::vars_os()) {
         Ok(Parsed::Run { config, warnings, .. }) => (config, warnings),
@@ -86,7 +85,7 @@ async fn run_member(
                     true => tracing::warn!(reason, "restarting this member, because --self-heal is set"),
                     false => tracing::warn!(reason, "restarting this member"),
                 }
-                let error = restart_process();
+                let Err(error) = restart::replace_process();
                 tracing::error!(%error, "cannot restart this member; exiting");
                 std::process::exit(1);
             }
@@ -98,24 +97,6 @@ async fn run_member(
             std::process::exit(1);
         }
     }
-}
-
-/// Replaces this process with a new run of its command line, whose startup makes the repair. Unlike
-/// a restart within the process, this keeps no thread or memory of the failed member. Returns only
-/// on failure.
-fn restart_process() -> io::Error {
-    log_backlog::flush(log_backlog::EXIT_TIMEOUT);
-    let exec = |binary: &Path| {
-        let mut args = std::env::args_os();
-        Command::new(binary).arg0(args.next().unwrap_or_default()).args(args).exec()
-    };
-    let binary = std::env::current_exe().unwrap_or_default();
-    // Linux adds this suffix after a package upgrade has replaced the file.
-    let replaced = binary.to_str().and_then(|path| path.strip_suffix(" (deleted)"));
-    let error = exec(replaced.map_or(&binary, Path::new));
-    // An upgrade may also have left nothing at that path. This link comes second, because it changes
-    // the name of the process.
-    os::process::running_binary_link().map_or(error, exec)
 }
 
 /// Logs that this member was removed from the cluster. As in etcd, the process then exits

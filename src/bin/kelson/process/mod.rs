@@ -5,6 +5,7 @@ pub mod build_info;
 pub mod memory_tuning;
 pub mod notify;
 pub mod parent_watch;
+pub mod restart;
 pub mod seccomp_probe;
 pub mod signals;
 pub mod sled_workaround;

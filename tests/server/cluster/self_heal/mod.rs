@@ -3,6 +3,7 @@
 
 mod admission;
 mod histories;
+mod restart;
 mod volumes;
 
 use std::collections::BTreeMap;

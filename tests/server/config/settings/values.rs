@@ -135,7 +135,7 @@ fn other_hidden_protections_stay_off_and_fail_the_check() {
     let shell = Shell::new();
     for content in [
         "name: a\n---\nencryption-key-file: missing",
-        "---\n---\nbackup-dir: b",
+        "{}\n---\nbackup-dir: b",
         "Audit-Log: a\naudit-log: ''",
         "self-heal: true\n<<: {self-heal: null}",
     ] {

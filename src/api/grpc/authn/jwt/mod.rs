@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use super::claims::UserClaims;
 use crate::base::clock::Clock;
-use crate::base::small_file;
+use crate::base::{small_file, startup_files};
 use crate::config::{Config, JwtOptions};
 use crate::tls::x509::der::Reader;
 use crate::tls::x509::{PublicKey, SignatureAlgorithm};
@@ -288,7 +288,7 @@ impl Keys {
 /// Reads the file of an option. As in etcd, an empty file is the same as no option.
 fn read_key_file<'a>(option: &str, path: Option<&'a Path>) -> Result<Option<(&'a Path, Vec<u8>)>, Error> {
     let Some(path) = path else { return Ok(None) };
-    let file = small_file::read(path).map_err(|error| Error::Io {
+    let file = startup_files::read(path, || small_file::read(path)).map_err(|error| Error::Io {
         path: path.to_owned(),
         source: std::io::Error::new(error.kind(), format!("cannot read {option}: {error}")),
     })?;
