@@ -211,7 +211,7 @@ impl ConfigBuilder {
         Ok(())
     }
 
-    /// Validates the unused `--v2-deprecation` and queues etcd's deprecation warning.
+    /// Validates `--v2-deprecation`, which only an import reads, and queues etcd's deprecation warning.
     pub fn set_v2_deprecation(&mut self, text: &str) -> Result<(), String> {
         // etcd does not validate the value in a file.
         if !self.is_from_file && !text.split(',').all(|stage| V2_DEPRECATIONS.contains(&stage)) {

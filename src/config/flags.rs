@@ -345,7 +345,8 @@ const CLUSTERING: &[Flag] = &[
         "v2-deprecation",
         "write-only",
         Kind::Custom(ConfigBuilder::set_v2_deprecation),
-        "Deprecation stage of etcd's v2 store, which kelson does not have. Deprecated, as in etcd.",
+        "Deprecation stage of etcd's v2 store, which kelson does not have. With write-only-drop-data or \
+         write-only-skip-check, --migrate-from-etcd leaves v2 keys behind instead of refusing to start.",
     ),
 ];
 

@@ -243,7 +243,7 @@ pub struct Config {
     /// Audit log settings. Kelson extension.
     pub audit_log: AuditLog,
     /// The explicitly set flags from all sources, with their original values but without passwords.
-    /// Used for diagnostics.
+    /// Used for diagnostics, and for `v2-deprecation`, which has no field.
     pub settings: BTreeMap<&'static str, String>,
     /// etcd's feature gates.
     pub feature_gates: FeatureGates,

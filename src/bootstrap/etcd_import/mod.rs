@@ -66,9 +66,9 @@ pub(crate) fn warn_of_unused_wal_disk(config: &Config) {
 /// `config.migrate_from_etcd`.
 ///
 /// # Errors
-/// [`Error::DataDir`] if the migration was not requested, [`Error::Recovery`] if etcd is running or
-/// its WAL may predate a restore, and [`Error::Migration`] if the import fails. etcd's files are
-/// unchanged in each case.
+/// [`Error::DataDir`] if the migration was not requested, [`Error::Recovery`] if etcd is running,
+/// has v2 keys or has a WAL that may predate a restore, and [`Error::Migration`] if the import fails.
+/// etcd's files are unchanged in each case.
 pub fn migrate(config: &Config) -> Result<(), Error> {
     let Some(data_dir) = &config.data_dir else { return Ok(()) };
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
@@ -83,6 +83,7 @@ pub fn migrate(config: &Config) -> Result<(), Error> {
     };
     let wal_dir = etcd_wal_dir(&*disk, data_dir, config.wal_dir.as_deref())?;
     let files = open_importable(config, &*disk, data_dir, &wal_dir)?;
+    check_v2_keys(config, &*disk, &db, &wal_dir, files.wal.state.commit)?;
     tracing::info!(
         "data-dir" = %data_dir.display(),
         "local-member-id" = format!("{:x}", files.wal.member_id),
@@ -91,14 +92,6 @@ pub fn migrate(config: &Config) -> Result<(), Error> {
         "log-entries" = files.wal.entries.len(),
         "importing the data of an etcd member"
     );
-    match etcd_wal::count_v2_keys(&*disk, fs::parent_of(&db), &wal_dir, files.wal.state.commit) {
-        Ok(0) => {}
-        Ok(keys) => tracing::warn!(
-            "v2-keys" = keys,
-            "etcd's v2 keys are not imported, because kelson has no v2 API; they remain in etcd's files"
-        ),
-        Err(error) => tracing::warn!(%error, "cannot count etcd's v2 keys; if there are any, they are not imported"),
-    }
     let imported = ImportedState::read(&files, Some(data_dir)).map_err(migration_error)?;
     let HashKv { hash, revision, compact_revision } = imported.hash;
     let dir = DataDir::open_for_import(disk.clone(), data_dir, config.wal_dir.as_deref())?;
@@ -133,11 +126,34 @@ pub fn migrate(config: &Config) -> Result<(), Error> {
 /// See [`migrate`].
 pub fn check_settings(config: &Config) -> Result<(), Error> {
     let Some(data_dir) = &config.data_dir else { return Ok(()) };
-    existing_database(&RealDisk, data_dir)?;
+    let db = existing_database(&RealDisk, data_dir)?;
     let wal_dir = etcd_wal_dir(&RealDisk, data_dir, config.wal_dir.as_deref())?;
-    // A running etcd changes its files, so they are read only to recognize a restore, which needs no flag.
+    // A running etcd changes its files, so they are opened only to recognize a restore, which needs no flag.
     if !config.migrate_from_etcd {
         open_importable(config, &RealDisk, data_dir, &wal_dir)?;
+    }
+    check_v2_keys(config, &RealDisk, &db, &wal_dir, u64::MAX)
+}
+
+/// Refuses to leave v2 keys behind, as etcd 3.6 does, unless `--v2-deprecation` gives them up.
+/// `commit` is the WAL's commit index.
+fn check_v2_keys(config: &Config, disk: &dyn Disk, db: &Path, wal_dir: &Path, commit: u64) -> Result<(), Error> {
+    let stage = config.settings.get("v2-deprecation").map(String::as_str);
+    let may_drop = matches!(stage, Some("write-only-drop-data" | "write-only-skip-check"));
+    match etcd_wal::count_v2_keys(disk, fs::parent_of(db), wal_dir, commit) {
+        Ok(0) => {}
+        Ok(keys) if may_drop => tracing::warn!(
+            "v2-keys" = keys,
+            "etcd's v2 keys are not imported, because kelson has no v2 API; they remain in etcd's files"
+        ),
+        Ok(keys) => {
+            return Err(Error::Recovery(format!(
+                "etcd's data has v2 keys (up to {keys}), which kelson cannot import; nothing was changed. Delete them \
+                 through etcd's v2 API, or set --v2-deprecation=write-only-drop-data to import without them"
+            )));
+        }
+        // The count needs a v2 snapshot that the WAL continues, which the import itself does not.
+        Err(error) => tracing::warn!(%error, "cannot count etcd's v2 keys; if there are any, they are not imported"),
     }
     Ok(())
 }
@@ -638,6 +654,37 @@ mod tests {
         let snapshot = etcd_wal::encode_members(&[member(1, "http://new", false), member(2, "http://b", true)]);
         std::fs::write(dir.path().join("0000000000000001-0000000000000005.snap"), snapshot).unwrap();
         assert_eq!(read(&[1, 2]).members, expected, "as etcd 3.6 writes it after an upgrade");
+    }
+
+    #[test]
+    fn v2_keys_stop_the_import_unless_they_are_given_up() {
+        for stage in ["write-only-drop-data", "write-only-skip-check"] {
+            let dir = tempfile::tempdir().unwrap();
+            let (db, wal_dir) = (dir.path().join(ETCD_DB), dir.path().join(ETCD_WAL));
+            std::fs::create_dir_all(fs::parent_of(&db)).unwrap();
+            std::fs::create_dir_all(&wal_dir).unwrap();
+            SnapshotWriter::create(&db).unwrap().finish().unwrap();
+            let v2_put = [&[0x12, 3][..], b"PUT", &[0x1a, 4], b"/1/a"].concat();
+            let entries = [
+                change(1, ConfChange::ADD, 1, r#"{"id":1,"peerURLs":["http://a"],"name":"a"}"#),
+                Entry { kind: Some(0), term: Some(1), index: Some(2), data: Some(v2_put.into()) },
+            ];
+            let wal = etcd_wal::encode(1, 7, &entries, HardState { term: 1, vote: 1, commit: 2 }, &Snapshot::default());
+            std::fs::write(wal_dir.join(etcd_wal::FIRST_FILE), wal).unwrap();
+            let mut config =
+                Config { data_dir: Some(dir.path().into()), migrate_from_etcd: true, ..Config::for_test() };
+
+            for refused in [check_settings(&config), migrate(&config)] {
+                let error = refused.unwrap_err().to_string();
+                assert!(error.contains("v2 keys (up to 1)"), "{error}");
+            }
+            assert_eq!(dir.path().join("member").read_dir().unwrap().count(), 2, "only etcd's directories exist");
+
+            config.settings.insert("v2-deprecation", stage.to_owned());
+            check_settings(&config).unwrap();
+            migrate(&config).unwrap();
+            assert!(!needs_import(&config).unwrap());
+        }
     }
 
     /// The old cluster's lists must neither replace current members nor mark them as removed.

@@ -1,4 +1,4 @@
-//! Counts the keys of etcd's v2 API, so that the import can warn that it leaves them behind. They
+//! Counts the keys of etcd's v2 API, so that the import does not leave them behind unasked. They
 //! are not in the database: etcd rebuilds them from the newest `.snap` file and the WAL.
 
 use std::collections::BTreeSet;
