@@ -25,7 +25,7 @@ use tonic::Code;
 use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
 use crate::helpers::dataset::{LEASE, LEASE_TTL, REVISION_BUMP, assert_has_dataset, restored_etcd};
-use crate::helpers::processes::stderr_of_failure;
+use crate::helpers::processes::{start_three, stderr_of_failure};
 
 #[tokio::test]
 async fn restored_snapshot_has_all_data_and_survives_restarts() {
@@ -428,6 +428,43 @@ async fn save_replaces_only_regular_files() {
     shell.args(["-ec", script, KELSON, &member.client_url]).current_dir(scratch.0.path());
     let output = shell.output().unwrap();
     assert!(output.status.success(), "{output:?}");
+}
+
+#[tokio::test]
+async fn member_without_a_quorum_is_saved_only_under_etcdctls_spelling() {
+    let scratch = Scratch::new();
+    let mut members = start_three(scratch.0.path()).await;
+    members[1..].iter_mut().for_each(Member::kill);
+    let file = scratch.path("s.db");
+    fs::write(&file, "newer").unwrap();
+    let save = ["snapshot", "save", &file, "--endpoints", &members[0].client_url];
+
+    let error = stderr_of_failure(&save);
+    assert!(
+        error.contains("cannot confirm that its data is current") && error.contains("ctl snapshot save"),
+        "{error}"
+    );
+    assert_eq!(fs::read(&file).unwrap(), b"newer");
+
+    stdout_of(KELSON, &[&["ctl"], &save[..]].concat());
+    stdout_of(KELSON, &["snapshot", "status", &file]);
+}
+
+#[tokio::test]
+async fn alarms_do_not_prevent_a_save() {
+    let scratch = Scratch::new();
+    let member = Member::temporary(KELSON, "m").started().await;
+    let member_id = member.client().status(0).await.unwrap().header.unwrap().member_id;
+    for alarm in [pb::AlarmType::Nospace, pb::AlarmType::Corrupt] {
+        let action = pb::alarm_request::AlarmAction::Activate.into();
+        member
+            .client()
+            .maintenance(0)
+            .alarm(pb::AlarmRequest { action, member_id, alarm: alarm.into() })
+            .await
+            .unwrap();
+        stdout_of(KELSON, &["snapshot", "save", &scratch.path("s.db"), "--endpoints", &member.client_url]);
+    }
 }
 
 #[tokio::test]

@@ -13,13 +13,14 @@ use kelson::internal::api::grpc::maintenance::UNLESS_ENCRYPTED;
 use kelson::internal::storage::etcd_snapshot::SnapshotReader;
 use kelson::internal::storage::fs::{Disk, File};
 use kelson::proto::etcdserverpb::auth_client::AuthClient;
+use kelson::proto::etcdserverpb::cluster_client::ClusterClient;
 use kelson::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use kelson::proto::etcdserverpb::{AuthenticateRequest, SnapshotRequest};
+use kelson::proto::etcdserverpb::{AuthenticateRequest, MemberListRequest, SnapshotRequest};
 use ring::digest::{Context, SHA256};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
 use crate::args::{Flag, Matches, option, switch};
 use crate::client::dial::Remote;
@@ -67,6 +68,8 @@ pub struct Source {
     timeout: Option<Duration>,
     /// If true, a member that encrypts its data at rest rejects the snapshot request.
     pub unless_encrypted: bool,
+    /// If true, the snapshot holds every write that was acknowledged before it was requested.
+    pub is_linearizable: bool,
 }
 
 /// The TLS settings, timeouts and credentials that all endpoints of a command share.
@@ -195,7 +198,15 @@ impl Source {
     pub fn with_options(options: ConnectOptions, endpoint: &str, timeout: Option<Duration>) -> Result<Self, String> {
         let ConnectOptions { config, transport, dial_timeout, identity } = options;
         let (remote, transport) = (Remote::new(&config, endpoint)?, transport.connect_timeout(dial_timeout));
-        Ok(Self { endpoint: endpoint.to_owned(), remote, transport, identity, timeout, unless_encrypted: false })
+        Ok(Self {
+            endpoint: endpoint.to_owned(),
+            remote,
+            transport,
+            identity,
+            timeout,
+            unless_encrypted: false,
+            is_linearizable: false,
+        })
     }
 
     /// Returns the user name and password, if password authentication is used.
@@ -251,6 +262,9 @@ impl Source {
 
     async fn fetch(&self, out: &dyn File, path: &Path, verifier: &mut TrailerVerifier) -> Result<String, String> {
         let session = self.log_in().await?;
+        if self.is_linearizable {
+            self.read_barrier(&session).await?;
+        }
         let mut client = MaintenanceClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
         let mut request = session.request(SnapshotRequest {});
         if self.unless_encrypted {
@@ -270,6 +284,24 @@ impl Source {
             verifier.update(&chunk.blob);
         }
         Ok(version)
+    }
+
+    /// Waits until the member has applied every acknowledged write. Unlike a range request, the
+    /// member list needs no permission for a key, and etcd serves it under a CORRUPT alarm too.
+    async fn read_barrier(&self, session: &Session) -> Result<(), String> {
+        let request = session.request(MemberListRequest { linearizable: true });
+        let Err(status) = ClusterClient::new(session.channel.clone()).member_list(request).await else { return Ok(()) };
+        let is_auth_error =
+            matches!(status.code(), Code::InvalidArgument | Code::Unauthenticated | Code::PermissionDenied);
+        if is_auth_error || status.source().is_some() {
+            return Err(self.describe_error(&status));
+        }
+        Err(format!(
+            "{} cannot confirm that its data is current ({}): save from a voting member that has a quorum, or use \
+             `kelson ctl snapshot save` to save what this member has",
+            self.endpoint,
+            status.message()
+        ))
     }
 
     /// Formats a failed RPC: either the member's error, or the transport error with advice.

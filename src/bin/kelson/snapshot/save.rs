@@ -22,6 +22,10 @@ beside FILE. If the command is killed, the next save there deletes that director
 The flags are those of `etcdctl snapshot save` and can be set through its environment variables,
 such as ETCDCTL_CACERT.
 
+The command first does a linearizable read, so the snapshot holds every acknowledged write. That
+fails on a learner and on a member without a quorum. `kelson ctl snapshot save` and `etcdctl
+snapshot save` skip the read, and save whatever the member has, without encryption.
+
 With --encryption-key-file or --encryption-kms the file is encrypted. etcd's tools need an
 unencrypted file; to save one from a member that encrypts its data, pass --in-clear.",
     example: "  kelson snapshot save /backup/kelson-$(date +%Y%m%d-%H%M%S).db
@@ -48,6 +52,8 @@ pub fn run(matches: &Matches) -> Result<String, CommandError> {
     let file = matches.single_arg("FILE").map_err(CommandError::Usage)?;
     let mut source =
         Source::new(matches, matches.value("endpoints").unwrap_or(ENDPOINT_DEFAULT)).map_err(CommandError::Usage)?;
+    // The snapshot of a member that is cut off must not replace a newer file.
+    source.is_linearizable = true;
     let mode = OutputMode::new(matches)?;
     match mode {
         OutputMode::Unspecified => source.unless_encrypted = true,
