@@ -21,6 +21,9 @@ use std::{io, iter};
 use super::store::{BackupStore, ObjectInfo};
 use super::timestamp;
 
+/// A restore skips more terms than this (see `raft::guards::divergence`), and elections never do.
+const RESTORE_TERM_GAP_MIN: u64 = 1_000_000;
+
 /// A full snapshot of the state, from which a restore starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BaseBackup {
@@ -217,6 +220,26 @@ impl Timeline {
         self.end_unix_millis() < millis && claimed.any(|claimed| claimed > millis)
     }
 
+    /// Returns true if another cluster wrote `earlier` while this timeline was being written.
+    fn competes_with(&self, earlier: &Self) -> bool {
+        let ends_after_start = |one: &Self, other: &Self| {
+            parse_timeline(&other.name).is_some_and(|(_, start_millis)| one.end_unix_millis() > start_millis)
+        };
+        ends_after_start(earlier, self) && ends_after_start(self, earlier) && !self.continues(earlier)
+    }
+
+    /// Returns true if this timeline's log extends that of `earlier` without a restore in between.
+    /// Two leaders of one cluster can write different timelines for a short time.
+    fn continues(&self, earlier: &Self) -> bool {
+        let last_entry = |timeline: &Self| {
+            let last = timeline.segments.iter().max_by_key(|segment| segment.last)?;
+            Some((last.last, last.term()?))
+        };
+        last_entry(self).zip(last_entry(earlier)).is_some_and(|((index, term), (earlier_index, earlier_term))| {
+            index >= earlier_index && term.checked_sub(earlier_term).is_some_and(|gap| gap < RESTORE_TERM_GAP_MIN)
+        })
+    }
+
     fn covers(&self, target: RestorePoint) -> bool {
         let Some(first) = self.bases.first() else { return false };
         match target {
@@ -315,7 +338,8 @@ impl Catalog {
         timeline_name(cluster_id, last.map_or(unix_millis, |(_, start_millis)| unix_millis.max(start_millis + 1)))
     }
 
-    /// Plans a restore to `target`, using the newest timeline that covers it.
+    /// Plans a restore to `target`, using the newest timeline that covers it. Refuses to choose
+    /// between timelines that were written at the same time, such as those of a cluster and its copy.
     ///
     /// # Errors
     /// Returns a message that explains why `target` cannot be restored and what is available.
@@ -327,9 +351,17 @@ impl Catalog {
                 newest.name, other.name
             ));
         }
-        let Some(timeline) = self.timelines.iter().rfind(|timeline| timeline.covers(target)) else {
+        let mut candidates = self.timelines.iter().rev().filter(|timeline| timeline.covers(target));
+        let Some(timeline) = candidates.next() else {
             return Err(format!("the restore point is not in the backup, which has {}", self.describe_coverage()));
         };
+        if let Some(earlier) = candidates.find(|earlier| timeline.competes_with(earlier)) {
+            return Err(format!(
+                "two clusters wrote backups here at the same time: append a timeline name to --from, such as /{} \
+                 (started first) or /{}",
+                earlier.name, timeline.name
+            ));
+        }
         if timeline.is_ambiguous(target) {
             return Err(
                 "the time is ambiguous because the leaders' clocks disagreed: pass a revision instead".to_owned()
@@ -525,6 +557,44 @@ mod tests {
         assert!(timeline(RestorePoint::Revision(31)).unwrap_err().contains("revisions 1 to 30"));
         assert!(timeline(RestorePoint::Time(999_000)).is_err());
         assert_eq!(catalog.plan(RestorePoint::Revision(25)).unwrap().bases[0].revision, 21);
+    }
+
+    #[test]
+    fn timelines_that_overlap_in_time_need_a_name() {
+        /// The first and last second, the first index and the term. There is one entry per second.
+        type Span = (u64, u64, u64, u64);
+        const RESTORED: u64 = 30_000_000;
+        let catalog = |spans: &[Span]| {
+            let mut names = Vec::new();
+            for &(start, end, first, term) in spans {
+                let (timeline, last) = (timeline_name(7, start * 1000), first + end - start);
+                names.push(BaseBackup::name(&timeline, start * 1000, first as i64, first));
+                names.push(Segment::with_term(&Segment::name(&timeline, end * 1000, last as i64, first, last), term));
+            }
+            Catalog::from_objects(&names.into_iter().map(|name| ObjectInfo { name, bytes: 1 }).collect::<Vec<_>>())
+        };
+        let (source, copy) = ((10, 50, 10, 2), (20, 30, 20, RESTORED));
+        let cases: [(&str, &[Span], RestorePoint, Option<usize>); 9] = [
+            ("a copy ran for a while", &[source, copy], RestorePoint::Newest, None),
+            ("a copy outlived its source", &[source, (20, 90, 20, RESTORED)], RestorePoint::Newest, None),
+            ("a copied disk ran for a while", &[source, (20, 30, 20, 3)], RestorePoint::Newest, None),
+            ("a time after the copy started", &[source, copy], RestorePoint::Time(40_000), None),
+            ("a time before the copy started", &[source, copy], RestorePoint::Time(15_000), Some(0)),
+            ("a revision that only the source has", &[source, copy], RestorePoint::Revision(45), Some(0)),
+            ("a restore after the source stopped", &[source, (60, 70, 3, RESTORED)], RestorePoint::Newest, Some(1)),
+            ("a restore after both stopped", &[source, copy, (60, 70, 3, RESTORED)], RestorePoint::Newest, Some(2)),
+            ("a new leader started a timeline", &[source, (48, 70, 48, 3)], RestorePoint::Newest, Some(1)),
+        ];
+        for (case, spans, target, expected) in cases {
+            let catalog = catalog(spans);
+            match (catalog.plan(target), expected) {
+                (Ok(plan), Some(position)) => assert_eq!(plan.timeline, catalog.timelines[position].name, "{case}"),
+                (Err(error), None) => assert!(error.contains("at the same time"), "{case}: {error}"),
+                (plan, _) => panic!("{case}: {plan:?}"),
+            }
+            let name = catalog.timelines[0].name.clone();
+            assert!(catalog.restrict_to(&name).plan(target).is_ok(), "{case}");
+        }
     }
 
     #[test]

@@ -216,8 +216,8 @@ impl UploadContext {
         match own.rfind(|timeline| !timeline.bases.is_empty()).filter(|newest| newest.name != chain.timeline) {
             Some(newest) if self.resume(newest)?.is_some() => Ok(Verdict::Superseded),
             Some(newest) => Err(io::Error::other(format!(
-                "restores select the newer timeline {}, which another cluster with this ID wrote: give that cluster \
-                 its own location, and move the timeline there",
+                "restores may select the newer timeline {}, which another cluster with this ID wrote: give that \
+                 cluster its own location, and move the timeline there",
                 newest.name
             ))),
             None => {
