@@ -17,6 +17,7 @@ pub mod recover;
 pub mod replayed_restore;
 pub mod restore;
 pub mod resync;
+pub mod revision_bump;
 pub mod self_heal;
 mod startup_ports;
 pub mod wait_leader;

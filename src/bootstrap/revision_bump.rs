@@ -1,0 +1,58 @@
+//! Chooses the revision at which a store continues after it has gone back to an older state. Used by
+//! every restore, export and salvage, and by `--force-new-cluster`.
+//!
+//! Clients may have seen later revisions than the older state knows of. If those were issued again, a
+//! resumed watch would skip writes without an error. The store therefore continues above all of them,
+//! and marks that revision as compacted, so that such a watch fails and its client lists again.
+
+use crate::base::clock::Clock;
+
+/// The least distance from the highest known revision: a week at 1,500 writes per second.
+const MARGIN: i64 = 1_000_000_000;
+/// 2026-01-01. A clock that shows an earlier time has not been set.
+const PLAUSIBLE_UNIX_MICROS_MIN: i64 = 1_767_225_600_000_000;
+
+/// Returns the new revision if several members choose it separately and must agree. `known` is the
+/// highest revision of the source and its backups. The result is rounded up, so that it rarely
+/// changes if the backups grow between two of the restores.
+pub fn for_each_member(known: i64) -> i64 {
+    (known / MARGIN).saturating_add(2).saturating_mul(MARGIN)
+}
+
+/// Returns the new revision if one process chooses it for the whole cluster: the microseconds since
+/// the Unix epoch. No cluster sustains a million writes per second, so that also exceeds the
+/// revisions of earlier restores that have left no trace. It stays below 2^53, the limit of integers
+/// in JSON parsers, until the year 2255.
+pub fn for_cluster(known: i64, clock: &Clock) -> i64 {
+    choose_by_time(known, i64::try_from(clock.unix_time().as_micros()).unwrap_or(0))
+}
+
+fn choose_by_time(known: i64, unix_micros: i64) -> i64 {
+    if unix_micros > known.max(PLAUSIBLE_UNIX_MICROS_MIN) { unix_micros } else { for_each_member(known) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: i64 = 1_800_000_000_000_000;
+
+    #[test]
+    fn separate_restores_agree_while_the_backups_grow() {
+        for (known, expected) in [(1, 2 * MARGIN), (MARGIN - 1, 2 * MARGIN), (2 * MARGIN + 22, 4 * MARGIN)] {
+            assert_eq!(for_each_member(known), expected, "{known}");
+        }
+    }
+
+    #[test]
+    fn clock_decides_only_if_it_is_set_and_ahead() {
+        for (case, known, unix_micros, expected) in [
+            ("a first restore", 22, NOW, NOW),
+            ("a second restore, a second later", NOW + 22, NOW + 1_000_000, NOW + 1_000_000),
+            ("a clock that starts at 1970", 22, 60_000_000, 2 * MARGIN),
+            ("a clock that is behind an earlier restore", NOW + 22, NOW - 5, NOW + 2 * MARGIN),
+        ] {
+            assert_eq!(choose_by_time(known, unix_micros), expected, "{case}");
+        }
+    }
+}
