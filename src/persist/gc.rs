@@ -83,6 +83,8 @@ fn select_intact<'a>(files: &'a [Arc<DataFile>], dir: &DataFiles, effort: Effort
         .or_else(|| files.iter().position(|file| file.has_old_key()))
         .or_else(|| {
             (0..(files.len() + 1).saturating_sub(SMALL_FILES_MAX))
+                // Files from both sides of a revision bump stay apart, and would be selected forever.
+                .filter(|pos| files[*pos].can_hold(files[pos + SMALL_FILES_MAX - 1].last_revision()))
                 .find(|pos| (*pos..pos + SMALL_FILES_MAX).all(is_small))
         })?;
     let joins = |pos: &usize| if live(first) == 0 { live(*pos) == 0 } else { is_small(*pos) };

@@ -87,6 +87,7 @@ impl Store {
                 Ok(Response::Downgraded { from, to: data.cluster_version() })
             }),
             Command::SetReplica(is_replica) => self.set_replica(*is_replica),
+            Command::PromoteReplica(revision) => self.promote_replica(*revision),
             Command::Auth(change) => self.change_auth(change),
             Command::Login(login) => self.log_in(login),
             Command::WithCaller(_) => unreachable!("caller wrappers are never nested"),
@@ -129,7 +130,7 @@ impl Store {
             },
             Command::Txn(request) => txn::estimate_cost(self.data.read().reader(), request),
             Command::LeaseRevoke(request) => self.leases.read().key_count(request.id) as u64,
-            Command::SetReplica(_) => self.lease_count() as u64,
+            Command::SetReplica(_) | Command::PromoteReplica(_) => self.lease_count() as u64,
             Command::Put(_)
             | Command::Compact(_)
             | Command::LeaseGrant(_)

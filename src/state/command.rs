@@ -33,7 +33,7 @@ pub const FORMAT: u8 = 1;
 pub const FIRST_ENTRY_FORMAT: u32 = 1;
 /// The newest entry format that this build supports. When you add a command or change its
 /// behaviour, increment this and assign the new value to that command.
-pub const ENTRY_FORMAT: u32 = 3;
+pub const ENTRY_FORMAT: u32 = 4;
 /// The deepest transaction nesting in the first format, counting the outermost. prost's generated
 /// decoder accepts no more.
 const FIRST_FORMAT_DEPTH_MAX: usize = 50;
@@ -69,6 +69,8 @@ pub enum Command {
     Downgrade(pb::DowngradeInfo) = 12,
     /// Starts or ends replica mode; see [`super::replica`]. The payload is a `BoolValue`.
     SetReplica(bool) = 13,
+    /// Ends replica mode, and bumps the revision to this one. The payload is an `Int64Value`.
+    PromoteReplica(i64) = 14,
 }
 
 const WITH_CALLER: u8 = 11;
@@ -134,6 +136,7 @@ impl Command {
             Self::Login(m) => (10, m.encoded_len()),
             Self::Downgrade(m) => (12, m.encoded_len()),
             Self::SetReplica(m) => (13, m.encoded_len()),
+            Self::PromoteReplica(m) => (14, m.encoded_len()),
             Self::WithCaller(command) => {
                 let (caller, command) = &**command;
                 (WITH_CALLER, CALLER_HEADER_BYTES + caller.name().len() + 1 + command.kind_and_len().1)
@@ -155,6 +158,7 @@ impl Command {
             Self::Login(m) => m.encode_raw(out),
             Self::Downgrade(m) => m.encode_raw(out),
             Self::SetReplica(m) => m.encode_raw(out),
+            Self::PromoteReplica(m) => m.encode_raw(out),
             Self::WithCaller(command) => {
                 let (caller, command) = &**command;
                 out.put_u64_le(match caller {
@@ -185,6 +189,7 @@ impl Command {
             Self::Txn(txn) if nesting_depth(txn) > FIRST_FORMAT_DEPTH_MAX => 2,
             Self::Downgrade(info) if info.enabled => 2,
             Self::SetReplica(true) => 3,
+            Self::PromoteReplica(_) => 4,
             // A downgrade or replica mode can only be ended if all members could decode the entry
             // that started it. The same holds for the replicator's commands.
             Self::Downgrade(_)
@@ -253,6 +258,7 @@ impl Command {
             WITH_CALLER => Self::decode_with_caller(payload)?,
             12 => Self::Downgrade(pb::DowngradeInfo::decode(payload)?),
             13 => Self::SetReplica(bool::decode(payload)?),
+            14 => Self::PromoteReplica(i64::decode(payload)?),
             kind => return Err(DecodeError::Kind(kind)),
         })
     }
@@ -315,7 +321,7 @@ pub enum Response {
     Auth,
     /// Response to [`Command::Login`].
     LoggedIn,
-    /// Response to [`Command::SetReplica`].
+    /// Response to [`Command::SetReplica`] and [`Command::PromoteReplica`].
     ReplicaSet,
     /// Response to [`Command::Downgrade`].
     Downgraded {

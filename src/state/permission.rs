@@ -37,6 +37,7 @@ pub fn check(auth: &Auth, caller: Option<&Caller>, command: &Command, leases: &R
         | Command::Login(_)
         | Command::Downgrade(_)
         | Command::SetReplica(_)
+        | Command::PromoteReplica(_)
         | Command::WithCaller(_) => Ok(()),
     }
 }

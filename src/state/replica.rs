@@ -7,10 +7,14 @@
 //!
 //! The replicator names the revision that each write follows. A write that is early or repeated,
 //! or that a second replicator has already made, therefore has no effect.
+//!
+//! A replica that has all of its source's revisions leaves the mode with [`Command::SetReplica`].
+//! Any other is promoted, which skips the revisions that the source may have issued.
 
 use super::auth::Caller;
 use super::command::{ApplyResult, Command, Effects, LeaseChange, Response};
 use super::error::Error;
+use super::meta::REVISION_MAX;
 use super::store::Store;
 
 impl Store {
@@ -35,6 +39,7 @@ impl Store {
             Some(Caller::Replicator { .. }) if !data.is_replica => Err(Error::NotReplica),
             Some(Caller::Replicator { at_revision }) if [0, data.revision as u64].contains(at_revision) => Ok(()),
             Some(Caller::Replicator { .. }) => Err(Error::OutOfOrder),
+            _ if !data.is_replica && matches!(command, Command::PromoteReplica(_)) => Err(Error::NotReplica),
             _ if data.is_replica && changes_data => Err(Error::Replica),
             _ => Ok(()),
         }
@@ -47,6 +52,12 @@ impl Store {
         let lease = (was_replica && !is_replica).then(|| LeaseChange::Replaced { leases: self.leases() });
         let applied = ApplyResult { revision: self.revision(), response: Ok(Response::ReplicaSet) };
         (applied, Effects { lease, ..Effects::default() })
+    }
+
+    /// Applies [`Command::PromoteReplica`].
+    pub(super) fn promote_replica(&self, revision: i64) -> (ApplyResult, Effects) {
+        self.bump_revision(revision.min(REVISION_MAX));
+        self.set_replica(false)
     }
 }
 
@@ -63,6 +74,9 @@ mod tests {
     const BATCH: &[u8] = b"\x01\x02\0\0\0\x0d\x08\x01\x11\0\0\0\x0b\x02\0\0\0\0\0\0\0\0\0\0\0\x05\x08\x09\x10\x07";
     /// Metadata format 3, after that batch.
     const META: &[u8] = b"\x08\x03\x10\x01\x22\x04\x08\x07\x10\x09\x48\x01";
+    /// Entry format 4, which every later release must read: a promotion at [`PROMOTED`].
+    const PROMOTION: &[u8] = b"\x01\x09\0\0\0\x0e\x08\x80\x80\x80\x80\x80\x80\x80\x02";
+    const PROMOTED: i64 = 1 << 50;
 
     const REPLICATOR: Caller = Caller::Replicator { at_revision: 1 };
 
@@ -86,6 +100,30 @@ mod tests {
         by(REPLICATOR, &Command::LeaseGrant(pb::LeaseGrantRequest { id: 7, ttl: 9 })).encode(&mut batch);
         assert_eq!(batch, BATCH);
         assert_eq!(replica().meta(), Meta::decode(META).unwrap());
+
+        batch.truncate(1);
+        Command::PromoteReplica(PROMOTED).encode(&mut batch);
+        assert_eq!(batch, PROMOTION);
+        assert_eq!(Command::decode_batch(batch.freeze()).unwrap(), [Command::PromoteReplica(PROMOTED)]);
+    }
+
+    #[test]
+    fn promotion_skips_revisions_once_and_keeps_unflushed_records() {
+        let store = replica();
+        let put = Command::Put(pb::PutRequest { key: "k".into(), ..Default::default() });
+        store.apply(&by(REPLICATOR, &put)).0.response.unwrap();
+
+        let (applied, effects) = store.apply(&Command::PromoteReplica(PROMOTED));
+        assert_eq!((applied.revision, store.compact_revision()), (PROMOTED, PROMOTED));
+        assert_eq!(effects.lease, Some(LeaseChange::Replaced { leases: vec![(7, 9)] }));
+        assert_eq!(store.apply(&Command::PromoteReplica(2 * PROMOTED)).0.response, Err(Error::NotReplica));
+        assert_eq!(store.apply(&put).0.revision, PROMOTED + 1);
+
+        let unflushed: Vec<_> = store.unflushed().records().map(|(revision, ..)| revision.main).collect();
+        assert_eq!(unflushed, [2, PROMOTED + 1]);
+        assert_eq!(store.heap_batches(0).map(|batch| batch.revision).collect::<Vec<_>>(), unflushed);
+        assert!(store.history(2, i64::MAX, 10, usize::MAX).is_err());
+        assert_eq!(store.history(PROMOTED - 1, i64::MAX, 10, usize::MAX).unwrap()[0].revision, PROMOTED + 1);
     }
 
     #[test]

@@ -76,6 +76,7 @@ pub fn every_kind() -> Vec<Command> {
         Command::Alarm(alarm(pb::alarm_request::AlarmAction::Deactivate as i32)),
         Command::Publish(member),
         Command::SetReplica(false),
+        Command::PromoteReplica(1 << 40),
         Command::Downgrade(pb::DowngradeInfo { enabled: true, target_version: "3.6.0".into() }),
         Command::LeaseRevoke(pb::LeaseRevokeRequest { id: 7 }),
         Command::Put(put("c", "4", 0)),

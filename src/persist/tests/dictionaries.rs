@@ -79,6 +79,20 @@ fn small_files_are_merged_under_one_dictionary() {
 }
 
 #[test]
+fn small_files_between_revision_bumps_are_not_merged_forever() {
+    let snapshots = open_large(&SimDisk::new());
+    let store = Store::new();
+    for file in 0..8 {
+        put_family(&store, 0, file..file + 1);
+        store.bump_revision(store.revision() + (1 << 40));
+        snapshots.save(&store, applied_state(1)).unwrap();
+    }
+    assert_eq!(store.files().len(), 8);
+    assert!(gc::select(&store.files(), snapshots.dir(), Effort::Normal).is_none());
+    assert_same(&store, &load(&snapshots));
+}
+
+#[test]
 fn collection_never_takes_more_space_than_it_replaces() {
     let disk = SimDisk::new();
     let snapshots = open_large(&disk);

@@ -317,7 +317,8 @@ impl Applier {
         if self.state.store.auth().change_count() != permissions {
             self.hub.permissions_changed();
         }
-        if !batches.is_empty() {
+        // A promotion advances the revision without an event.
+        if !batches.is_empty() || commands.iter().any(|command| matches!(command, Command::PromoteReplica(_))) {
             self.hub.publish(&batches, self.state.store.revision());
         }
         meter.finish(index, commands.len());

@@ -83,8 +83,7 @@ impl HistoryReader<'_> {
     }
 
     fn read_heap(&mut self, from: i64, up_to: i64) {
-        let records = &self.view.records;
-        for batch in (from..=up_to).map_while(|main| records.batch(main)) {
+        for batch in self.view.records.batches(from, up_to) {
             if self.limits.are_reached(self.batches.len(), self.bytes) {
                 return;
             }

@@ -20,7 +20,7 @@ const BATCH_OVERHEAD_BYTES: usize = 64;
 pub struct Records {
     /// In revision order, without overlap. They hold every retained version that `chunks` lacks.
     files: Arc<[Arc<DataFile>]>,
-    /// The batches of the latest revisions, without gaps.
+    /// The batches of the latest revisions. Only a revision bump leaves a gap, between two chunks.
     chunks: Arc<Vec<Arc<Chunk>>>,
     /// The total size of all batches that were ever pushed.
     pushed_bytes: u64,
@@ -68,7 +68,10 @@ impl Records {
     /// Adds the batch of the next revision.
     pub fn push(&mut self, batch: SharedBatch) {
         debug_assert!(!batch.is_placeholder(), "a revision has a change");
-        debug_assert!(self.chunks.is_empty() || self.batch(batch.revision - 1).is_some(), "the batches have no gap");
+        debug_assert!(
+            self.is_sealed || self.chunks.is_empty() || self.batch(batch.revision - 1).is_some(),
+            "a chunk has no gap"
+        );
         let is_full = |chunk: &Arc<Chunk>| {
             (batch.revision - chunk.first_revision) as usize == chunk.slots.len()
                 || self.pushed_bytes - chunk.start_bytes >= CHUNK_BYTES
@@ -117,6 +120,16 @@ impl Records {
     pub fn batch(&self, main: i64) -> Option<&SharedBatch> {
         let chunk = &self.chunks[self.chunks.partition_point(|chunk| chunk.first_revision <= main).checked_sub(1)?];
         chunk.slots.get((main - chunk.first_revision) as usize)?.get()
+    }
+
+    /// Returns the batches on the heap with revisions in `from..=up_to`, oldest first.
+    pub fn batches(&self, from: i64, up_to: i64) -> impl Iterator<Item = &SharedBatch> {
+        let first = self.chunks.partition_point(|chunk| chunk.first_revision <= from).saturating_sub(1);
+        let batches = self.chunks[first..].iter().flat_map(move |chunk| {
+            let earlier = (from.max(chunk.first_revision) - chunk.first_revision) as usize;
+            chunk.slots.iter().skip(earlier).map_while(OnceLock::get)
+        });
+        batches.take_while(move |batch| batch.revision <= up_to)
     }
 
     /// Returns the first file with a record at or after `revision`.

@@ -57,8 +57,9 @@ impl Unflushed {
     /// Yields the revision, tombstone flag and record of each retained version that the files lack.
     pub fn records(&self) -> impl Iterator<Item = (Revision, bool, Record)> {
         let dropped = self.flushed.dropped.lock();
-        (self.flushed.revision.max(1) + 1..=self.revision)
-            .flat_map(|main| self.records.batch(main).expect("an unflushed batch is on the heap").records())
+        self.records
+            .batches(self.flushed.revision + 1, self.revision)
+            .flat_map(|batch| batch.records())
             .filter(move |(revision, ..)| !dropped.contains(*revision))
     }
 }
@@ -131,10 +132,7 @@ impl Store {
             data.flushed = Flushed { revision: unflushed.revision, bytes, bulk_bytes, dropped: Arc::default() };
             data.records.set_files(files);
             data.records.trim(bytes, heap_bytes.min(memory_budget::cache_bytes_max() as u64));
-            assert!(
-                data.revision == unflushed.revision || data.records.batch(unflushed.revision + 1).is_some(),
-                "unflushed batches stay on the heap"
-            );
+            assert!(data.records.heap_bytes() >= data.unflushed_heap_bytes(), "unflushed batches stay on the heap");
             drop(data.index.trim_key_count_log());
         }
     }

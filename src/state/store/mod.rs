@@ -219,6 +219,18 @@ impl Store {
         self.data.read().compact_revision
     }
 
+    /// Skips to `revision` and marks it as compacted. Does nothing unless it is in the future. The
+    /// caller must be the store's only writer.
+    pub fn bump_revision(&self, revision: i64) {
+        let mut data = self.data.write();
+        if revision > data.revision {
+            self.holds.pin_below(revision, &data);
+            data.records.seal();
+            data.revision = revision;
+            data.compact_revision = revision;
+        }
+    }
+
     /// Returns the batches with `after < revision <= up_to`, oldest first. The result has at most
     /// `revisions_max` batches and about `bytes_max` bytes of records, but at least one batch if
     /// any is in range.
@@ -245,7 +257,8 @@ impl Store {
     pub fn heap_batches(&self, after: i64) -> impl Iterator<Item = SharedBatch> + use<> {
         let View { records, revision, .. } = self.data.read().view();
         member_scope::fence();
-        (records.first_heap_revision().max(after + 1)..=revision).map_while(move |main| records.batch(main).cloned())
+        let next = move |after: i64| records.batches(after + 1, revision).next().cloned();
+        std::iter::successors(next(after), move |batch| next(batch.revision))
     }
 
     /// Like [`Store::history`], with all limits. Unless `needs_previous` is set, it omits previous

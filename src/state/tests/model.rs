@@ -132,7 +132,7 @@ impl Model {
                 self.downgrade = info.enabled.then(|| info.target_version.clone());
                 Response::Downgraded { from, to: self.cluster_version() }
             }
-            Command::SetReplica(_) => unreachable!("the generator has no replica mode"),
+            Command::SetReplica(_) | Command::PromoteReplica(_) => unreachable!("the generator has no replica mode"),
             Command::WithCaller(_) => unreachable!("caller wrappers are never nested"),
         };
         if !pending.events.is_empty() {

@@ -204,6 +204,11 @@ impl DataFile {
         self.index.revision(0)
     }
 
+    /// Returns true if `revision` is near enough to the first record to share a file with it.
+    pub fn can_hold(&self, revision: Revision) -> bool {
+        self.index.pack(revision).is_some()
+    }
+
     /// Returns the revision of the last record.
     pub fn last_revision(&self) -> Revision {
         self.index.revision(self.index.record_count() - 1)

@@ -28,6 +28,10 @@ pub mod snapshot;
 
 pub use snapshot::{ChunkStream, SnapshotExport, SnapshotExporter, SnapshotSource};
 
+/// The action of an Alarm request with which `kelson migrate` promotes a replica. `member_id` holds
+/// the new revision. etcd and builds without promotion reject the action as unknown.
+pub const PROMOTE_REPLICA: i32 = 100;
+
 /// Metadata key sent by a client that will store the snapshot unencrypted without the user having
 /// asked for that. A member with encryption at rest rejects the request before it starts a
 /// snapshot. etcd ignores the key.
@@ -90,6 +94,14 @@ impl Maintenance {
             tracing::info!(is_replica, "a migration has changed the cluster's replica mode");
         }
         Ok(pb::AlarmResponse { header: header::current(&self.node), alarms: Vec::new() })
+    }
+
+    /// Ends replica mode, and bumps the revision to `revision`.
+    async fn promote_replica(&self, revision: i64) -> Result<pb::AlarmResponse, Error> {
+        let ApplyResult { revision, response } = self.node.propose(Command::PromoteReplica(revision)).await?;
+        response?;
+        tracing::info!(revision, "the replica is promoted; all earlier revisions are compacted");
+        Ok(pb::AlarmResponse { header: header::at(&self.node, revision), alarms: Vec::new() })
     }
 
     /// Returns this member's status, without contacting its peers.
@@ -317,6 +329,10 @@ service_impl!(
 
         async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Result<Response<pb::AlarmResponse>, Status> {
             let (credentials, request) = (Credentials::from(&request), request.into_inner());
+            if credentials.is_replicator() && request.action == PROMOTE_REPLICA {
+                self.access.require_root(&credentials).await?;
+                return Ok(Response::new(self.promote_replica(request.member_id.cast_signed()).await?));
+            }
             if request.action() == pb::alarm_request::AlarmAction::Get {
                 self.access.require_user(&credentials).await?;
             } else {
