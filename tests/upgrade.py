@@ -246,6 +246,7 @@ class Cluster:
         self.until("a write", lambda: self.put(source, "/saved", b"v"))
         expected = source.call("maintenance/hashkv")
         flags = [f"--name={member.name}", f"--initial-cluster={cluster}", f"--initial-advertise-peer-urls={member.peer_url}"]
+        flags.append("--bump-revision=0")
         subprocess.run([self.programs["new"], "snapshot", "save", file, f"--endpoints={source.client_url}"], check=True)
         subprocess.run([self.programs["former"], "snapshot", "restore", file, f"--data-dir={member.data}", *flags], check=True)
         member.start("former", self.programs["former"], cluster)

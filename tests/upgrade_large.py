@@ -329,7 +329,7 @@ class Cluster(upgrade.Cluster):
         self.report(run(self.programs["new"], "backup", "verify", *source).strip())
         member = Member(self.root, f"restored-{build}", *free_urls(2))
         cluster = f"{member.name}={member.peer_url}"
-        output = run(self.programs[build], "restore", *source, *member.identity(cluster))
+        output = run(self.programs[build], "restore", "--bump-revision=0", *source, *member.identity(cluster))
         base = re.search(BASE_NAME, output)[0]
         # The restored member gets no backup location, because it would start a timeline there.
         member.start(build, self.programs[build], cluster, *self.storage_flags)

@@ -99,6 +99,8 @@ pub struct RestorePlan {
 pub struct Catalog {
     /// Timelines, oldest first.
     pub timelines: Vec<Timeline>,
+    /// The highest revision of any timeline, including those that [`Catalog::restrict_to`] has dropped.
+    pub highest_revision: i64,
 }
 
 /// Returns the name of a timeline that starts at `unix_millis`.
@@ -311,7 +313,8 @@ impl Catalog {
             timeline.correct_times();
             timeline
         });
-        Self { timelines: sorted.collect() }
+        let timelines: Vec<Timeline> = sorted.collect();
+        Self { highest_revision: timelines.iter().map(Timeline::revision).max().unwrap_or(0), timelines }
     }
 
     /// Restricts the catalog to one timeline.

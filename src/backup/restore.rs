@@ -22,6 +22,8 @@ pub struct RestoredState {
     pub base: BaseBackup,
     /// The first recorded time by which the cluster had reached this state.
     pub unix_millis: u64,
+    /// See [`Catalog::highest_revision`].
+    pub highest_revision: i64,
     /// Unreadable objects that the restore worked around, each with its error.
     pub corruptions: Vec<String>,
     /// Reasons why this state may be older than the one that was requested.
@@ -114,7 +116,15 @@ fn rebuild(
         };
         let unix_millis = base.unix_millis;
         let timeline = timeline.clone();
-        let mut restored = RestoredState { state, timeline, base, unix_millis, corruptions, warnings: Vec::new() };
+        let mut restored = RestoredState {
+            state,
+            timeline,
+            base,
+            unix_millis,
+            highest_revision: catalog.highest_revision,
+            corruptions,
+            warnings: Vec::new(),
+        };
         let total_bytes = expected.iter().map(|segment| segment.bytes).sum();
         let stop = match restored.replay(store, &segments, target, workspace, total_bytes) {
             Ok(()) if restored.state.store().revision() < revision_min || restored.state.index() < index_min => {

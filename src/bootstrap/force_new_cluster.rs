@@ -11,8 +11,9 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 
-use super::identity;
 use super::recover::MemberStorage;
+use super::{identity, revision_bump};
+use crate::base::clock::Clock;
 use crate::bootstrap::Error;
 use crate::config::Config;
 use crate::persist::raft_types::MemberInfo;
@@ -137,8 +138,8 @@ fn start_history(store: &Store, others: &BTreeMap<u64, MemberInfo>, random: u64)
 }
 
 /// Removes `others` from the membership and records that the flag was applied. Starts a new
-/// history even without others, because the data may be an old copy from before they joined.
-/// Blocks.
+/// history and bumps the revision even without others, because the data may be an old copy from
+/// before they joined. Blocks.
 fn remove_other_members(
     config: &Config,
     own_id: u64,
@@ -150,17 +151,19 @@ fn remove_other_members(
     let peer_urls = identity::url_strings(&config.initial_advertise_peer_urls);
     let MemberStorage { wal, recovered, store, applied_state, snapshots, .. } = storage;
     start_history(store, others, random);
+    let previous_revision = store.revision();
+    // A replica receives the missing revisions from its source again.
+    if !store.is_replica() {
+        store.bump_revision(revision_bump::for_cluster(previous_revision, &Clock::system()));
+    }
     force_new_cluster::make_single_member(own_id, peer_urls, wal, recovered, store, applied_state.clone(), snapshots)?;
     let removed = others.keys().map(|id| format!("{id:x}")).collect::<Vec<_>>().join(",");
     tracing::warn!(
         member_id,
         removed,
-        "--force-new-cluster: this is now a single-member cluster; remove the flag before the next start"
-    );
-    tracing::warn!(
+        previous_revision,
         revision = store.revision(),
-        "--force-new-cluster: if the old cluster had later revisions, they will be issued again, and resumed watches \
-         will skip writes; restart the clients, or restore a snapshot with --bump-revision and --mark-compacted"
+        "--force-new-cluster: this is now a single-member cluster; remove the flag before the next start"
     );
     match &storage.data_dir {
         Some(data_dir) => Ok(data_dir.set_forced_by(Some(&config.name))?),

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use super::restore::{
     Error, InitialState, Restored, SnapshotHeader, Source, fill_directory, incomplete, save_identity, write_wal,
 };
+use super::revision_bump;
 use crate::config::Config;
 use crate::persist::applied_state::LoadedState;
 use crate::persist::flush::{flush, flush_and_collect};
@@ -27,13 +28,15 @@ use crate::storage::fs::{Disk, RealDisk, SimDisk};
 /// Creates `config.data_dir` from the state that `replay` builds in the given data files. Blocks
 /// until everything is durable. Discards an earlier attempt that was interrupted during its replay.
 ///
+/// `replay` also returns the highest revision in the backups, which the default bump exceeds.
+///
 /// # Errors
 /// See [`Error`]. The message of `replay` is returned as [`Error::Config`].
 pub fn restore(
     config: &Config,
-    bump_revision: u64,
+    bump_revision: Option<u64>,
     is_replica: bool,
-    replay: impl FnOnce(&Arc<DataFiles>) -> Result<LoadedState, String>,
+    replay: impl FnOnce(&Arc<DataFiles>) -> Result<(LoadedState, i64), String>,
 ) -> Result<Restored, Error> {
     // A mistake in the flags must not cost a whole replay.
     super::restore::membership(config, log_id(1, 1))?;
@@ -41,14 +44,16 @@ pub fn restore(
     if let Some(data_dir) = &config.data_dir {
         data_dir::discard_interrupted_replay(&disk, data_dir, config.wal_dir.as_deref())?;
     }
-    let source = Source { bump_revision, ..Source::default() };
+    let source = Source::default();
     fill_directory(disk, config, |dir| {
         let root = dir.root().to_owned();
         let cannot_write = |error: io::Error| Error::Config(format!("cannot write in {}: {error}", root.display()));
         let dir = dir.unlock(&config.encryption)?;
         let snapshots = Snapshots::for_replacement(&dir, config.compresses_encrypted()).map_err(cannot_write)?;
-        let replayed = replay(snapshots.dir()).map_err(Error::Config)?;
-        let initial = InitialState::new(config, header_of(&replayed, &source)?, &source, is_replica)?;
+        let (replayed, known) = replay(snapshots.dir()).map_err(Error::Config)?;
+        let bump =
+            bump_revision.unwrap_or_else(|| revision_bump::default_amount(config, replayed.store.revision(), known));
+        let initial = InitialState::new(config, header_of(&replayed, &source)?, &source, bump, is_replica)?;
         let keys = commit(replayed.store, &initial, &snapshots).map_err(cannot_write)?;
         save_identity(&dir, config)?;
         write_wal(&dir, config.member_id(), &initial.applied_state, initial.log_suffix())

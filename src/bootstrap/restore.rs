@@ -15,7 +15,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::identity;
+use super::{identity, revision_bump};
 use crate::base::clock::Clock;
 use crate::base::os;
 use crate::config::Config;
@@ -43,8 +43,16 @@ pub struct Source {
     /// Skips verification of the trailing hash, which may then be missing.
     pub skip_hash_check: bool,
     /// Number added to the latest revision. The result is also marked compacted, so that no client
-    /// can read a revision that it saw before the restore. 0 disables both.
-    pub bump_revision: u64,
+    /// can read a revision that it saw before the restore. `Some(0)` disables both. With `None`, the
+    /// default, kelson chooses a number that skips the revisions of the old cluster.
+    pub bump_revision: Option<u64>,
+}
+
+impl Source {
+    /// Returns the number to add to the source's latest `revision`.
+    pub(crate) fn bump_amount(&self, config: &Config, revision: i64) -> u64 {
+        self.bump_revision.unwrap_or_else(|| revision_bump::default_amount(config, revision, 0))
+    }
 }
 
 /// Summary of a completed restore.
@@ -56,6 +64,8 @@ pub struct Restored {
     pub revision: i64,
     /// Compacted revision; 0 = never compacted.
     pub compact_revision: i64,
+    /// Number that was added to the source's revision; see [`Source::bump_revision`].
+    pub bump_revision: u64,
     /// Number of live keys.
     pub keys: i64,
     /// Number of leases. Their TTLs restart.
@@ -157,7 +167,7 @@ pub fn restore_with_progress(
     restore_on(Arc::new(RealDisk), config, source, false, on_progress)
 }
 
-/// Like [`restore_with_progress`], for a cluster that starts in replica mode.
+/// Like [`restore_with_progress`], for a cluster that starts in replica mode. It keeps the revision.
 #[doc(hidden)]
 pub fn restore_replica(config: &Config, source: &Source, on_progress: &dyn Fn(u64, u64)) -> Result<Restored, Error> {
     restore_on(Arc::new(RealDisk), config, source, true, on_progress)
@@ -251,7 +261,9 @@ fn restore_into(
     on_progress: &dyn Fn(u64, u64),
 ) -> Result<(DataDir, Restored), Error> {
     let data_dir = dir.root().to_owned();
-    let initial = InitialState::new(config, SnapshotHeader::read(file, source)?, source, is_replica)?;
+    let header = SnapshotHeader::read(file, source)?;
+    let bump = source.bump_amount(config, header.meta.revision);
+    let initial = InitialState::new(config, header, source, bump, is_replica)?;
     let records = RecordSource { file, marker_revision: initial.bump_marker, on_progress };
     let content = Conversion::new(initial.applied_state.clone(), initial.meta.clone(), records)?;
     let mut dir = dir.unlock(&config.encryption)?;
@@ -265,15 +277,26 @@ fn restore_into(
 pub(super) struct InitialState {
     pub applied_state: AppliedState,
     pub meta: Meta,
-    /// See [`SnapshotHeader::bump_marker`].
+    /// See [`SnapshotHeader::bump`].
     pub bump_marker: Option<i64>,
+    /// The number that was added to the revision.
+    bump: u64,
     /// The last term of the old cluster.
     old_term: u64,
 }
 
 impl InitialState {
-    pub fn new(config: &Config, header: SnapshotHeader, source: &Source, is_replica: bool) -> Result<Self, Error> {
-        let SnapshotHeader { mut meta, applied, bump_marker } = header;
+    /// Adds `bump` to the revision, except for a replica, whose revisions must be its source's.
+    pub fn new(
+        config: &Config,
+        mut header: SnapshotHeader,
+        source: &Source,
+        bump: u64,
+        is_replica: bool,
+    ) -> Result<Self, Error> {
+        let bump = if is_replica { 0 } else { bump };
+        let bump_marker = header.bump(bump)?;
+        let SnapshotHeader { mut meta, applied } = header;
         meta.end_migration();
         meta.is_replica = is_replica;
         // Normalize the metadata by passing it through a store.
@@ -284,7 +307,7 @@ impl InitialState {
         let first = if members > 1 { log_id(1, members) } else { applied };
         let applied_state =
             AppliedState { log_id: Some(first), membership: membership(config, first)?, ..AppliedState::default() };
-        Ok(Self { applied_state, meta, bump_marker, old_term: applied.leader_id.term })
+        Ok(Self { applied_state, meta, bump_marker, bump, old_term: applied.leader_id.term })
     }
 
     pub fn log_suffix(&self) -> LogSuffix {
@@ -297,6 +320,7 @@ impl InitialState {
             data_dir,
             revision: meta.revision,
             compact_revision: meta.compact_revision,
+            bump_revision: self.bump,
             keys,
             leases: meta.leases.len(),
             alarms: meta.alarms.len(),
@@ -319,9 +343,9 @@ pub(crate) fn ensure_vacant(disk: &dyn Disk, flag: &'static str, dir: &Path) -> 
     if is_vacant(disk, dir)? { Ok(()) } else { Err(Error::NotEmpty { flag, dir: dir.to_owned() }) }
 }
 
-/// Loads a possibly encrypted snapshot file. Returns its state and last applied log ID.
-pub(crate) fn read_file(config: &Config, source: &Source) -> Result<(Store, LogId), Error> {
-    with_verified_file(config, source, |file| read(file, source))
+/// Like [`read_bumped`], for a possibly encrypted snapshot file that is not yet open.
+pub(crate) fn read_file(config: &Config, source: &Source) -> Result<(Store, LogId, u64), Error> {
+    with_verified_file(config, source, |file| read_bumped(config, file, source))
 }
 
 /// Runs `action` on a possibly encrypted snapshot file while its hash is verified. On a mismatch,
@@ -375,9 +399,6 @@ pub(super) struct SnapshotHeader {
     meta: Meta,
     /// The last applied log ID recorded in the file.
     applied: LogId,
-    /// The revision of the keyless record with which etcd marks a revision bump. The KV hash covers
-    /// that record, so kelson must write it too.
-    bump_marker: Option<i64>,
 }
 
 impl SnapshotHeader {
@@ -392,20 +413,18 @@ impl SnapshotHeader {
         let compact_revision = compact_revision.into_iter().flatten().map(|revision| revision.main).max().unwrap_or(0);
         // If all keys were deleted and compacted, only the compacted revision records the latest
         // revision.
-        let newest = last_revision.max(compact_revision).max(1);
-        let bump = source.bump_revision;
-        let revision = i64::try_from(bump)
-            .ok()
-            .and_then(|delta| newest.checked_add(delta))
-            .filter(|&revision| revision <= REVISION_MAX)
-            .ok_or(Error::Bump { bump, revision: newest })?;
+        let revision = last_revision.max(compact_revision).max(1);
+        if revision > REVISION_MAX {
+            let reason = format!("revision {revision} is out of range");
+            return Err(Error::Records { file: source.file.clone(), reason });
+        }
         let leases = file.leases()?.into_iter();
         let etcd_snapshot::Auth { enabled, revision: auth_revision, users, roles } = file.auth()?;
         let users = users.into_iter().map(|user| UserMeta { user: Some(user), since: 0 }).collect();
         let meta = Meta {
             format: FORMAT,
             revision,
-            compact_revision: if bump > 0 { revision } else { compact_revision },
+            compact_revision,
             leases: leases
                 .map(|lease| LeaseMeta { id: lease.id, ttl: lease.ttl, remaining_ttl: lease.remaining_ttl })
                 .collect(),
@@ -423,11 +442,28 @@ impl SnapshotHeader {
         }
         // Continue from the file's index and term, so that neither appears to go backwards.
         let applied = log_id(file_meta.term.max(1), file_meta.consistent_index.max(1));
-        Ok(Self { meta, applied, bump_marker: (bump > 0).then_some(revision) })
+        Ok(Self { meta, applied })
+    }
+
+    /// Adds `bump` to the revision and marks the result as compacted, unless `bump` is 0. Returns the
+    /// revision of the keyless record with which etcd marks a bump. The KV hash covers that record, so
+    /// kelson must write it too.
+    fn bump(&mut self, bump: u64) -> Result<Option<i64>, Error> {
+        if bump == 0 {
+            return Ok(None);
+        }
+        self.meta.revision = bumped(self.meta.revision, bump)?;
+        self.meta.compact_revision = self.meta.revision;
+        Ok(Some(self.meta.revision))
     }
 }
 
-/// Loads the state and last applied log ID from an open snapshot file.
+/// Adds `bump` to `revision`. Fails if the sum exceeds the maximum revision.
+pub(crate) fn bumped(revision: i64, bump: u64) -> Result<i64, Error> {
+    revision.checked_add_unsigned(bump).filter(|&sum| sum <= REVISION_MAX).ok_or(Error::Bump { bump, revision })
+}
+
+/// Loads the state and last applied log ID from an open snapshot file. It never bumps the revision.
 pub(crate) fn read(file: &SnapshotReader, source: &Source) -> Result<(Store, LogId), Error> {
     read_with_fallback(file, source, None)
 }
@@ -438,7 +474,30 @@ pub(crate) fn read_with_fallback(
     source: &Source,
     fallback: Option<&Path>,
 ) -> Result<(Store, LogId), Error> {
-    let SnapshotHeader { meta, applied, bump_marker } = SnapshotHeader::read(file, source)?;
+    load(file, SnapshotHeader::read(file, source)?, 0, source, fallback)
+}
+
+/// Like [`read`], but bumps the revision as a restore does. Also returns the number that it added.
+pub(crate) fn read_bumped(
+    config: &Config,
+    file: &SnapshotReader,
+    source: &Source,
+) -> Result<(Store, LogId, u64), Error> {
+    let header = SnapshotHeader::read(file, source)?;
+    let bump = source.bump_amount(config, header.meta.revision);
+    let (store, applied) = load(file, header, bump, source, None)?;
+    Ok((store, applied, bump))
+}
+
+fn load(
+    file: &SnapshotReader,
+    mut header: SnapshotHeader,
+    bump: u64,
+    source: &Source,
+    fallback: Option<&Path>,
+) -> Result<(Store, LogId), Error> {
+    let bump_marker = header.bump(bump)?;
+    let SnapshotHeader { meta, applied } = header;
     let marker_record = |main| Ok((Revision { main, sub: 0 }, false, Record::default()));
     let records = file
         .records()?

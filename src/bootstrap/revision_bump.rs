@@ -6,6 +6,7 @@
 //! and marks that revision as compacted, so that such a watch fails and its client lists again.
 
 use crate::base::clock::Clock;
+use crate::config::Config;
 
 /// The least distance from the highest known revision: a week at 1,500 writes per second.
 const MARGIN: i64 = 1_000_000_000;
@@ -25,6 +26,19 @@ pub fn for_each_member(known: i64) -> i64 {
 /// in JSON parsers, until the year 2255.
 pub fn for_cluster(known: i64, clock: &Clock) -> i64 {
     choose_by_time(known, i64::try_from(clock.unix_time().as_micros()).unwrap_or(0))
+}
+
+/// Returns true if a store has more likely gone from revision `from` to `to` by a bump than by writes.
+pub fn is_likely_bump(from: i64, to: i64) -> bool {
+    to.saturating_sub(from) >= MARGIN / 2
+}
+
+/// Returns the number of revisions by which the member of `config` advances a state at `revision`,
+/// unless the operator gives one. `known` may be a higher revision from the backups.
+pub(crate) fn default_amount(config: &Config, revision: i64, known: i64) -> u64 {
+    let known = known.max(revision);
+    let is_alone = config.initial_cluster.len() <= 1;
+    if is_alone { for_cluster(known, &Clock::system()) } else { for_each_member(known) }.abs_diff(revision)
 }
 
 fn choose_by_time(known: i64, unix_micros: i64) -> i64 {

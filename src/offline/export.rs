@@ -40,6 +40,8 @@ pub struct ExportSummary {
     pub data_dir: PathBuf,
     /// The latest revision.
     pub revision: i64,
+    /// Number that was added to the source's revision.
+    pub bump_revision: u64,
     /// Number of live keys.
     pub keys: i64,
     /// Number of leases. Their TTLs restart.
@@ -72,16 +74,20 @@ pub fn export(
     let is_member = disk.kind(&source.file).map_err(|error| error.to_string())? == Some(Kind::Dir);
     // Keeps the directory locked while its data files are read.
     let member = is_member.then(|| open_member(&source.file, source_wal_dir, &config.encryption)).transpose()?;
-    let (store, applied) = match &member {
+    let (store, applied, bump_revision) = match &member {
         Some(member) => {
             let state = member.replay()?.state;
-            (state.store, state.applied_state.log_id.unwrap_or(log_id(FIRST_TERM, 0)))
+            let revision = state.store.revision();
+            let bump = source.bump_amount(config, revision);
+            state.store.bump_revision(restore::bumped(revision, bump).map_err(|error| error.to_string())?);
+            (state.store, state.applied_state.log_id.unwrap_or(log_id(FIRST_TERM, 0)), bump)
         }
         None => read_snapshot(config, source).map_err(|error| error.to_string())?,
     };
     let summary = ExportSummary {
         data_dir: data_dir.clone(),
         revision: store.revision(),
+        bump_revision,
         // Start after the empty key, which only marks a revision bump.
         keys: store.view().count(&[0], &[0]),
         leases: store.leases().len(),
@@ -134,16 +140,16 @@ fn create_and_lock(disk: &dyn Disk, dir: &Path) -> Result<Option<Box<dyn Lock>>,
 }
 
 /// Loads a snapshot file. Unlike a restore, it keeps a downgrade, which selects the format for etcd.
-fn read_snapshot(config: &Config, source: &Source) -> Result<(Store, LogId), restore::Error> {
+fn read_snapshot(config: &Config, source: &Source) -> Result<(Store, LogId, u64), restore::Error> {
     restore::with_verified_file(config, source, |file| {
-        let (store, applied) = restore::read(file, source)?;
+        let (store, applied, bump) = restore::read_bumped(config, file, source)?;
         // etcd's files have no kelson bucket, or a stale one.
         let downgrade = read_kelson_bucket(file).ok().and_then(|(_, meta)| meta.downgrade);
         let storage_version = file.meta()?.storage_version;
         if let Some(target_version) = downgrade.filter(|version| *version == storage_version) {
             store.apply(&Command::Downgrade(pb::DowngradeInfo { enabled: true, target_version }));
         }
-        Ok((store, applied))
+        Ok((store, applied, bump))
     })
 }
 

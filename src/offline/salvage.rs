@@ -14,8 +14,9 @@ use std::sync::Arc;
 
 use super::damaged_files;
 use super::stopped_member::{StoppedMember, read_only_disk};
+use crate::base::clock::Clock;
 use crate::bootstrap::restore::{self, LogSuffix};
-use crate::bootstrap::{etcd_lineage, identity, recover};
+use crate::bootstrap::{etcd_lineage, identity, recover, revision_bump};
 use crate::config::Config;
 use crate::persist::applied_state::{AppliedState, LoadedState};
 use crate::persist::raft_types::LogId;
@@ -39,6 +40,8 @@ pub struct SalvageReport {
     pub data_dir: PathBuf,
     /// The latest recovered revision. If `lost` is set, any later revisions are lost.
     pub revision: i64,
+    /// Number that is added to `revision`, because clients may have seen later ones.
+    pub bump_revision: u64,
     /// Number of live keys.
     pub keys: i64,
     /// Index of the last recovered entry.
@@ -48,6 +51,9 @@ pub struct SalvageReport {
     /// True if the WAL reaches its watermark. Neither proves the end alone: a WAL can be an older
     /// copy, and a watermark is only a lower bound after a power failure.
     pub is_wal_end_known: bool,
+    /// True if other members could commit entries. Even an intact WAL may then lack some of those, and
+    /// end in entries that were never committed.
+    pub had_other_voters: bool,
     /// A description of each unreadable file or region.
     pub corruptions: Vec<String>,
     /// A description of each key or range of revisions that the data files have lost.
@@ -173,6 +179,9 @@ fn read_intact(config: &Config, dir: DataDir, data_dir: &Path) -> Result<(StateV
     let last = entries.keys().chain(&undecryptable).chain(&synced).copied().max().filter(|&last| last >= first);
     let lost = last.map(|last| (first, last));
     let (revision, keys) = (store.revision(), store.view().count(&[0], &[0]));
+    store.bump_revision(revision_bump::for_cluster(revision, &Clock::system()));
+    let voters: Vec<u64> = applied_state.membership.voter_ids().collect();
+    let had_other_voters = member_id.map_or(voters.len() > 1, |id| voters.iter().any(|voter| *voter != id));
     // Alarms and members belong to the old cluster.
     let mut meta = Meta { alarms: Vec::new(), members: Vec::new(), ..store.meta() };
     meta.end_migration();
@@ -181,10 +190,12 @@ fn read_intact(config: &Config, dir: DataDir, data_dir: &Path) -> Result<(StateV
     let report = SalvageReport {
         data_dir: data_dir.to_owned(),
         revision,
+        bump_revision: store.revision().abs_diff(revision),
         keys,
         index: applied.index,
         lost,
         is_wal_end_known: synced.is_some() && !has_unreadable_tail && (is_wal_intact || last_index >= synced),
+        had_other_voters,
         corruptions,
         lost_records,
     };

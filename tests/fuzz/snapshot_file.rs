@@ -145,7 +145,7 @@ impl SnapshotFile {
         self.restored += 1;
         let data_dir = self.directory.path().join(format!("restored-{}", self.restored));
         let config = Config { data_dir: Some(data_dir.clone()), ..Config::default() };
-        let bump_revision = if bytes.is_multiple_of(2) { 0 } else { 1_000_000 };
+        let bump_revision = Some(if bytes.is_multiple_of(2) { 0 } else { 1_000_000 });
         let source = Source { file: self.path(), skip_hash_check: true, bump_revision };
         let restored = restore(&config, &source);
         if data_dir.exists() {

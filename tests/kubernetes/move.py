@@ -299,7 +299,7 @@ class Move(Scenario):
     def move_back(self, load):
         old, new, backup = self.store, self.new_store("etcd"), self.plane.path("back.db")
         kelson("snapshot", "save", backup, "--endpoints", old.client_url())
-        kelson("snapshot", "export", backup, *new.flags(self.plane))
+        kelson("snapshot", "export", backup, "--bump-revision=0", *new.flags(self.plane))
         self.start_store(new)
         migration = ["--from", old.client_url(), "--to", new.client_url()]
         self.follow(load, migration, [old, new])

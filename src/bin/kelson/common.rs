@@ -7,7 +7,7 @@ use kelson::internal::base::escape;
 pub use kelson::internal::base::printable::plural;
 use serde_json::Value;
 
-use crate::args::{Command, CommandError, Flag, Matches, native, option, print_stderr};
+use crate::args::{Command, CommandError, Flag, Matches, native, option};
 
 /// The `--encryption-key-file` flag.
 pub const KEY_FILE: Flag =
@@ -39,13 +39,16 @@ pub fn json_line(document: &Value) -> String {
     format!("{}\n", escape::json(&document.to_string()))
 }
 
-/// Warns that a new cluster, which continues after `revision`, may reuse revisions of the old one.
-/// `remedy` is the alternative to restarting the clients.
-pub fn warn_about_reused_revisions(revision: i64, remedy: &str) {
-    print_stderr(&format!(
-        "warning: if the old cluster goes or went beyond revision {revision}, if only by expiring a lease, the new \
-         one reuses those revisions, and resumed watches skip writes. Restart the clients, or {remedy}."
-    ));
+/// Returns the line that reports a bump by `amount` from `revision`, or nothing if there was none.
+pub fn describe_bump(revision: i64, amount: u64) -> String {
+    if amount == 0 {
+        return String::new();
+    }
+    let bumped = revision.saturating_add_unsigned(amount);
+    format!(
+        "Bumped revision {revision} by {amount} to {bumped} and marked it as compacted, so resumed watches fail and \
+         their clients list again.\n"
+    )
 }
 
 /// Reports an error in the server flags that were passed to `command`.

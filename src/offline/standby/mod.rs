@@ -179,8 +179,8 @@ impl Standby {
         // Stop the WAL thread before its files are deleted.
         self.state = None;
         let path = self.snapshot_path();
-        let from = Source { file: path.clone(), bump_revision, ..Source::default() };
-        let (store, applied) = restore::read_file(&self.config, &from).map_err(recovery_error)?;
+        let from = Source { file: path.clone(), bump_revision: Some(bump_revision), ..Source::default() };
+        let (store, applied, _) = restore::read_file(&self.config, &from).map_err(recovery_error)?;
         fs::replace(&**self.dir.disk(), &self.dir.root().join(SOURCE_FILE), format!("{source:x}\n").as_bytes())?;
         self.dir.clear()?;
         // Only now, so that the file never contradicts an installed state.

@@ -112,9 +112,10 @@ impl Handshakes {
         let others = others.iter().map(|id| format!("{id:x}")).collect::<Vec<_>>().join(", ");
         Some(format!(
             "member {me:x} was not restored from the same snapshot as {others}, and has no quorum without them. \
-             Restore every member from one file, with the same --bump-revision and --replica. If the others serve \
-             already, restore only this member from their file, or remove it from the cluster (etcdctl member remove \
-             {me:x}) and add it again without data"
+             Restore every member from one file, with the same --bump-revision and --replica. The default bump \
+             depends on the tool and on the backups, and each restore prints its own. If the others serve already, \
+             restore only this member from their file, or remove it from the cluster (etcdctl member remove {me:x}) \
+             and add it again without data"
         ))
     }
 }

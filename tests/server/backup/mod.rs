@@ -41,6 +41,7 @@ use tonic::transport::Channel;
 
 use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
+use crate::helpers::dataset::REVISION_BUMP;
 use crate::helpers::grpc::{bytes, delete, delete_op, put, put_op, unconditional_txn};
 use crate::helpers::test_server::TestServer;
 
@@ -488,7 +489,7 @@ async fn cli_lists_verifies_drills_and_restores() {
     let config = kelson::Config { data_dir: Some(data.clone().into()), ..kelson::Config::for_test() };
     let member = TestServer::start_with(config).await;
     assert_eq!(member.get("/precious").await.as_deref(), Some("here"));
-    assert_eq!(member.revision().await, wanted);
+    assert!(member.revision().await > wanted + REVISION_BUMP);
     member.shutdown().await;
     let left: Vec<_> = fs::read_dir(scratch.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     assert_eq!(left.len(), 2, "nothing but backups and data: {left:?}");
@@ -547,7 +548,7 @@ async fn restored_cluster_starts_new_timeline_and_keeps_the_old() {
     let back = *old.keys().nth(10).unwrap();
     let file = scratch.path().join("snapshot.db");
     export(&backups, RestorePoint::Revision(back), &file);
-    let source = kelson::restore::Source { file, ..Default::default() };
+    let source = kelson::restore::Source { file, bump_revision: Some(0), ..Default::default() };
     kelson::restore::restore(&config("second"), &source).unwrap();
     let server = Server::start(config("second")).await.unwrap();
     let channel = tonic::transport::Endpoint::from_shared(server.client_endpoint()).unwrap().connect().await.unwrap();

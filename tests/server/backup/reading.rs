@@ -176,7 +176,7 @@ async fn segments_are_requested_once_and_before_they_are_read() {
 async fn replayed_restore_equals_restore_of_the_exported_file() {
     let (backups, _) = backup().await;
     let from = backups.path().to_str().unwrap();
-    for flags in [&[][..], &["--bump-revision=1000", "--mark-compacted"]] {
+    for flags in [&["--bump-revision=0"][..], &["--bump-revision=1000", "--mark-compacted"]] {
         let scratch = tempfile::tempdir().unwrap();
         let path = |name: &str| scratch.path().join(name).display().to_string();
         let file = path("exported.db");
@@ -285,16 +285,41 @@ fn a_snapshot_that_lost_its_whole_checksum_fails_the_checks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restore_warns_if_it_makes_one_member_out_of_several() {
-    for (members, flags) in [(1, &["--name=a"][..]), (2, &[])] {
+async fn restore_refuses_to_make_a_cluster_out_of_one_member_of_several() {
+    for (members, flags, is_refused) in [(1, &["--name=a"][..], false), (2, &[], false), (2, &["--name=a"], true)] {
         let scratch = tempfile::tempdir().unwrap();
-        let backups = scratch.path().join("backups");
+        let (backups, file) = (scratch.path().join("backups"), scratch.path().join("snapshot.db"));
         let cluster = start(members, fast_backups(&backups, LONG_INTERVAL)).await;
         super::wait_for_backup_by_any(&cluster, 1).await;
         shutdown(cluster).await;
-        let target = format!("--data-dir={}/new", scratch.path().display());
-        let (code, text) =
-            kelson(&[&["restore", "--from", backups.to_str().unwrap(), target.as_str()], flags].concat());
-        assert_eq!((code, text.contains("the only member")), (0, members > 1), "{text}");
+        let (from, file) = (format!("--from={}", backups.display()), file.to_str().unwrap());
+        assert_eq!(kelson(&["backup", "save", file, &from]).0, 0);
+        for (name, source) in [("replayed", from.as_str()), ("converted", file)] {
+            let target = scratch.path().join(name);
+            let (code, text) = kelson(&[&["restore", source, "--data-dir", target.to_str().unwrap()], flags].concat());
+            assert_eq!((code != 0, text.contains("--initial-cluster")), (is_refused, is_refused), "{text}");
+            assert_eq!(target.exists(), !is_refused);
+        }
     }
+}
+
+/// Several members cannot use the clock, so the second restore must learn of the first from the backups.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_continues_above_every_timeline_in_the_location() {
+    let (backups, _) = backup().await;
+    let timeline = backups.path().join(&read_catalog(backups.path()).timelines[0].name);
+    let scratch = tempfile::tempdir().unwrap();
+    let restore = |name: &str| {
+        let target = format!("--data-dir={}/{name}", scratch.path().display());
+        let members = "--initial-cluster=default=http://localhost:2380,b=http://localhost:12380";
+        kelson(&["restore", "--from", timeline.to_str().unwrap(), "--at=3", &target, members]).1
+    };
+    let first = restore("first");
+    assert!(first.contains("revision 2000000000, compacted at 2000000000,"), "{first}");
+
+    let later = backups.path().join("0000000000000001-20261219T010733.123Z");
+    std::fs::create_dir(&later).unwrap();
+    std::fs::write(later.join("base-20261219T010733.123Z-r2000000022-i9.db"), "").unwrap();
+    let second = restore("second");
+    assert!(second.contains("Bumped revision 3 by 3999999997 to 4000000000 "), "{second}");
 }

@@ -238,7 +238,8 @@ async fn a_member_restored_to_other_data_exits_and_the_rest_serve() {
         member.restart();
     }
     let other_value = snapshot(root.path(), "other", 9);
-    for (file, flags) in [(&other_value, &[][..]), (&file, &["--bump-revision", "100", "--mark-compacted"])] {
+    let other_bump = ["--bump-revision", "100", "--mark-compacted"];
+    for (file, flags) in [(&other_value, &[][..]), (&file, &other_bump), (&file, &["--bump-revision=0"])] {
         start_restored(&mut members[2], &cluster, file, flags);
         let (code, log) = members[2].wait_for_exit().await;
         assert!(code == Some(1) && log.contains(OTHER_SNAPSHOT) && !log.contains(READY), "{flags:?}: {log}");

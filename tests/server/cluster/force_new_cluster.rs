@@ -5,6 +5,7 @@ use kelson::config::{ClusterState, Url};
 use kelson::proto::etcdserverpb as pb;
 use test_support::port::free_port;
 
+use crate::helpers::dataset::REVISION_BUMP;
 use crate::helpers::grpc::range;
 use crate::helpers::test_server::TestServer;
 
@@ -57,7 +58,8 @@ async fn force_new_cluster_keeps_data_and_accepts_new_members() {
     let after = alone.range(range("k", "l")).await;
     assert_eq!(after.kvs, before.kvs);
     let header = after.header.unwrap();
-    assert_eq!((header.cluster_id, header.member_id, header.revision), (ids.cluster_id, ids.member_id, ids.revision));
+    assert_eq!((header.cluster_id, header.member_id), (ids.cluster_id, ids.member_id));
+    assert!(header.revision > ids.revision + REVISION_BUMP, "the lost members may have issued later revisions");
     assert!(header.raft_term > ids.raft_term, "a new term, so that a returning member is behind");
     let members = alone.cluster().member_list(pb::MemberListRequest { linearizable: true }).await.unwrap().into_inner();
     assert_eq!(members.members.len(), 1);
@@ -93,9 +95,9 @@ async fn force_new_cluster_keeps_data_and_accepts_new_members() {
     alone.shutdown().await;
 }
 
-/// The WAL must not be applied twice, which would turn revision 4 into 7.
+/// The WAL must not be applied twice, which would turn version 3 into 6.
 #[tokio::test]
-async fn force_new_cluster_on_single_member_changes_nothing() {
+async fn force_new_cluster_on_single_member_changes_no_key() {
     let data = tempfile::tempdir().unwrap();
     let on_disk = || Config { data_dir: Some(data.path().join("data")), ..Config::for_test() };
     let member = TestServer::start_with(on_disk()).await;
@@ -106,6 +108,6 @@ async fn force_new_cluster_on_single_member_changes_nothing() {
     member.kill();
     let member = TestServer::start_with(Config { force_new_cluster: true, ..on_disk() }).await;
     let after = member.range(range("k", "")).await;
-    assert_eq!((after.kvs, after.header.unwrap().revision), (before.kvs, before.header.unwrap().revision));
+    assert_eq!(after.kvs, before.kvs);
     member.shutdown().await;
 }

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use kelson::internal::bootstrap::revision_bump::for_each_member;
 use kelson::proto::etcdserverpb as pb;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use rustix::process::Signal;
@@ -814,7 +815,7 @@ async fn snapshot_restores_into_new_three_member_cluster() {
     late.ready().await;
     let client = Client::of(&members);
     for index in 0..3 {
-        assert_eq!(client.all(index).await.unwrap(), (acknowledged.clone(), revision));
+        assert_eq!(client.all(index).await.unwrap(), (acknowledged.clone(), for_each_member(revision)));
     }
     client.put("after", "restore").await;
     acknowledged.insert("after".to_owned(), "restore".to_owned());

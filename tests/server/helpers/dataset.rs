@@ -19,6 +19,8 @@ use crate::helpers::clients::Connect;
 pub const LEASE: i64 = 0x1234;
 pub const LEASE_TTL: i64 = 600;
 pub const REVISION_BUMP: i64 = 1_000_000_000;
+/// The flag with which a restore or an export keeps the revision and the history.
+pub const KEEP_REVISION: &str = "--bump-revision=0";
 pub const BIG_BYTES: usize = 300_000;
 
 /// The client-visible state that a restore or migration must preserve.
@@ -33,6 +35,16 @@ pub struct StoreState {
     /// The ID, granted TTL and attached keys of each lease.
     pub leases: Vec<(i64, i64, Vec<Vec<u8>>)>,
     pub alarms: Vec<pb::AlarmMember>,
+}
+
+impl StoreState {
+    /// Asserts that this is the latest state of `earlier` at a bumped revision, without any history.
+    pub fn assert_bumped_from(&self, earlier: &Self) {
+        assert!(self.revision > earlier.revision + REVISION_BUMP, "revision {}", self.revision);
+        assert_eq!(self.compact_revision, self.revision);
+        let keys = |state: &Self| state.history.last().unwrap().2.clone();
+        assert!(keys(self) == keys(earlier) && self.leases == earlier.leases, "the keys or the leases differ");
+    }
 }
 
 /// A connection to one member.

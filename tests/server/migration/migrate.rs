@@ -36,7 +36,7 @@ use tower::ServiceExt;
 
 use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
-use crate::helpers::dataset::{LEASE, StoreClient, assert_has_dataset, commit_and_stop, restored_etcd};
+use crate::helpers::dataset::{KEEP_REVISION, LEASE, StoreClient, assert_has_dataset, commit_and_stop, restored_etcd};
 use crate::helpers::processes::stderr_of_failure;
 
 const MIGRATE: &[&str] = &["--migrate-from-etcd"];
@@ -302,7 +302,7 @@ async fn exported_directory_runs_under_etcd() {
     drop(member);
     for (from, to) in [&old, &file].into_iter().zip(&new) {
         let identity = ["--initial-advertise-peer-urls", &peer];
-        stdout_of(KELSON, &[&["snapshot", "export", from, "--data-dir", to][..], &identity].concat());
+        stdout_of(KELSON, &[&["snapshot", "export", from, "--data-dir", to, KEEP_REVISION][..], &identity].concat());
         let mut etcd = Member::on_data_dir(etcd_tools.join("etcd"), to).with_peer_url(&peer).started().await;
         let client = etcd.connect().await;
         assert_eq!(client.read_state().await, before);
@@ -872,7 +872,10 @@ async fn verify_reports_corrupt_files_and_diverged_members() {
     client.put("/marked/one", b"1", 0).await;
     let last = client.put("/more/two", b"2", 0).await;
     stdout_of(KELSON, &["snapshot", "save", &file, "--endpoints", &member.client_url]);
-    stdout_of(KELSON, &["snapshot", "restore", &file, "--data-dir", &second, "--initial-cluster-token=copy"]);
+    stdout_of(
+        KELSON,
+        &["snapshot", "restore", &file, "--data-dir", &second, "--initial-cluster-token=copy", KEEP_REVISION],
+    );
     let mut other = Member::on_data_dir(KELSON, &second).started().await;
     let both = format!("{},{}", member.client_url, other.client_url);
     let compare = ["verify", "--endpoints", &both];
@@ -949,18 +952,18 @@ async fn recover_salvages_intact_data_and_reports_losses() {
     assert!(files(Path::new(&old)) == before, "the damaged directory stays as it is");
     let beside = scratch.path("beside");
     match run_read_only(&old, &["recover", &old, "--data-dir", &beside]) {
-        Some(again) => assert_eq!(again, printed.replace(&whole, &beside)),
+        Some(again) => assert!(printed.replace(&whole, &beside).starts_with(again.split_once("Bumped").unwrap().0)),
         None => println!("left out: nothing can be mounted read-only here"),
     }
     let mut member = Member::on_data_dir(KELSON, &whole).started().await;
-    assert_eq!(member.connect().await.read_state().await, after);
+    member.connect().await.read_state().await.assert_bumped_from(&after);
     member.stop().await;
 
     fs::remove_dir_all(Path::new(&old).join("member/state/data")).unwrap();
     let printed = stdout_of(KELSON, &["recover", &old, "--data-dir", &part]);
     assert!(printed.contains(&format!("LOST: every revision from {marked} on")), "{printed}");
     let member = Member::on_data_dir(KELSON, &part).started().await;
-    assert_eq!(member.connect().await.put("/again", b"", 0).await, marked);
+    assert!(member.connect().await.put("/again", b"", 0).await > after.revision);
 }
 
 /// Migrates from kelson back to etcd while the migrate process, the target and the source are
@@ -1096,7 +1099,7 @@ async fn start_restored_cluster(source: &Member, scratch: &Scratch, peer_urls: &
     for (name, url) in NAMES.into_iter().zip(peer_urls) {
         let (data, identity) = (scratch.path(name), ["--name", name, "--initial-advertise-peer-urls", url]);
         let restore = ["snapshot", "restore", &file, "--data-dir", &data, "--initial-cluster", &cluster];
-        stdout_of(KELSON, &[&restore[..], &identity].concat());
+        stdout_of(KELSON, &[&restore[..], &identity, &[KEEP_REVISION]].concat());
     }
     start_cluster(Path::new(KELSON), scratch, peer_urls, &[]).await
 }
@@ -1110,7 +1113,7 @@ async fn auth_enabled_after_snapshot_is_not_mistaken_for_fence() {
     let source = Member::on_data_dir(KELSON, scratch.path("old")).started().await;
     source.connect().await.put("/a", b"1", 0).await;
     stdout_of(KELSON, &["snapshot", "save", &file, "--endpoints", &source.client_url]);
-    stdout_of(KELSON, &["snapshot", "restore", &file, "--data-dir", &running]);
+    stdout_of(KELSON, &["snapshot", "restore", &file, "--data-dir", &running, KEEP_REVISION]);
     let target = Member::on_data_dir(KELSON, &running).started().await;
     drop(Migration::start(&["--from", &source.client_url, "--data-dir", &standing]));
     for words in ["user add root:secret", "user add alice:hers", "user grant-role root root", "auth enable"] {

@@ -12,7 +12,7 @@ use test_support::scratch::Scratch;
 
 use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
-use crate::helpers::dataset::LEASE;
+use crate::helpers::dataset::{KEEP_REVISION, LEASE};
 
 const ROOT: &str = "root:secret";
 /// Credentials of a user who may write only under `/first/`.
@@ -138,13 +138,13 @@ async fn etcd_kelson_round_trip_preserves_all_state() {
     goes_on(&member, "second");
 
     drop(member);
-    stdout_of(KELSON, &[&["export", "etcd-data-dir", &first, "--data-dir", &back], &who[..]].concat());
+    stdout_of(KELSON, &[&["export", "etcd-data-dir", &first, "--data-dir", &back, KEEP_REVISION], &who[..]].concat());
     let member = start(&etcd, &back, &[]).await;
     goes_on(&member, "third");
 
     Etcdctl { peers, member: &member }.root(&["snapshot", "save", &file]);
     drop(member);
-    stdout_of(KELSON, &[&["restore", &file, "--data-dir", &last], &who[..]].concat());
+    stdout_of(KELSON, &[&["restore", &file, "--data-dir", &last, KEEP_REVISION], &who[..]].concat());
     let member = start(kelson, &last, &who).await;
     goes_on(&member, "fourth");
     assert_eq!((held.leases.len(), held.auth.len()), (2 + 4, 1 + 2 * 5), "{held:?}");

@@ -8,7 +8,7 @@ use test_support::member::Member;
 use test_support::scratch::Scratch;
 
 use crate::helpers::KELSON;
-use crate::helpers::dataset::restored_etcd;
+use crate::helpers::dataset::{KEEP_REVISION, restored_etcd};
 use crate::helpers::processes::stderr_of_failure;
 
 const FAST_HASHES: &[&str] = &["--bcrypt-cost=4"];
@@ -32,7 +32,7 @@ impl Pair {
         let target = match etcd {
             Some(etcd_tools) => restored_etcd(etcd_tools, &file, &restored, &[]).await,
             None => {
-                stdout_of(KELSON, &["snapshot", "restore", &file, "--data-dir", &restored]);
+                stdout_of(KELSON, &["snapshot", "restore", &file, "--data-dir", &restored, KEEP_REVISION]);
                 Member::on_data_dir(KELSON, &restored).with_flags(FAST_HASHES).started().await
             }
         };

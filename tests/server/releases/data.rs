@@ -332,7 +332,7 @@ async fn a_replica_with_a_purged_wal_serves_its_data_and_rejects_writes_until_it
 
         fixture.run(&[&["migrate", "--unfreeze", "--from", url][..], &CLIENT_FLAGS].concat());
         let written: Value = serde_json::from_str(&fixture.run(&put)).unwrap();
-        assert_eq!(written["header"]["revision"], last_revision(&recorded) + 1);
+        assert!(written["header"]["revision"].as_i64().unwrap() > 1_000_000_000, "{written}");
         assert_eq!(quarantined(fixture.0.path()), Vec::<PathBuf>::new());
         assert_data_files_are_needed(release, "purged-replica", &[]).await;
     }

@@ -12,6 +12,7 @@ use test_support::wait::until;
 
 use super::{assert_converted, compare, recorded_file, unpack};
 use crate::helpers::KELSON;
+use crate::helpers::dataset::KEEP_REVISION;
 
 pub const RESPONSES: &str = "responses.jsonl";
 /// The login of every fixture, with timeouts that suit a busy machine.
@@ -120,7 +121,7 @@ impl Fixture {
         fs::remove_dir_all(self.path("a")).unwrap();
         let (url, cluster) = (peer_url("a"), format!("a={}", peer_url("a")));
         let member = ["--name=a", "--data-dir=a", "--initial-advertise-peer-urls", &url, "--initial-cluster", &cluster];
-        self.run(&[command, &member].concat());
+        self.run(&[command, &member, &[KEEP_REVISION]].concat());
         let members = self.start(&["a"], &[]).await;
         // A restore creates a new cluster, with new ids.
         compare(&members[0].client_url, &without_member_list(&self.read(responses)), &["cluster_id", "member_id"])

@@ -76,7 +76,8 @@ async fn a_standby_fails_over_with_its_recorded_flags_and_progress() {
         assert!(summary.contains(last_contact), "then: {recorded}\nnow:  {summary}");
 
         let members = fixture.start(&["a"], &[]).await;
-        compare(&members[0].client_url, &fixture.read("failover.jsonl"), &[]).await;
+        // The clock decides the new revision.
+        compare(&members[0].client_url, &fixture.read("failover.jsonl"), &["revision"]).await;
     }
 }
 

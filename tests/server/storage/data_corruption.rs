@@ -203,7 +203,8 @@ async fn single_member_names_the_corrupt_file_and_recover_lists_the_lost_key() {
     recovered.start("", "new");
     recovered.ready().await;
     expected.remove(FIRST).unwrap();
-    assert!(recovered.client().all(0).await.unwrap() == (expected, revision + 1));
+    let (found, bumped) = recovered.client().all(0).await.unwrap();
+    assert!(found == expected && bumped > revision + 1);
 }
 
 #[tokio::test]

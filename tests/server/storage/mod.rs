@@ -4,5 +4,6 @@ mod data_corruption;
 pub mod data_files;
 mod mvcc;
 mod peer_repair;
+mod revision_bump;
 mod snapshot;
 pub mod wal_recovery;

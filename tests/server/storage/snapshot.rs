@@ -24,7 +24,7 @@ use tonic::Code;
 
 use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
-use crate::helpers::dataset::{LEASE, LEASE_TTL, REVISION_BUMP, assert_has_dataset, restored_etcd};
+use crate::helpers::dataset::{KEEP_REVISION, LEASE, LEASE_TTL, REVISION_BUMP, assert_has_dataset, restored_etcd};
 use crate::helpers::processes::{start_three, stderr_of_failure};
 
 #[tokio::test]
@@ -47,7 +47,8 @@ async fn restored_snapshot_has_all_data_and_survives_restarts() {
     let flags = ["--name", "renamed", "--initial-cluster", &cluster, "--initial-advertise-peer-urls", &peer];
     let wal = scratch.path("wal");
     fs::create_dir(&new).unwrap();
-    let restored = stdout_of(KELSON, &[&["snapshot", "restore", &file, "--data-dir", &new], &flags[..]].concat());
+    let restored =
+        stdout_of(KELSON, &[&["snapshot", "restore", &file, "--data-dir", &new, KEEP_REVISION], &flags[..]].concat());
     assert!(restored.contains(&format!("revision {}", before.revision)), "{restored}");
     let mut member = Member::on_data_dir(KELSON, &new).started().await;
     let client = member.connect().await;
@@ -100,7 +101,7 @@ async fn etcd_snapshot_restores_into_kelson() {
         stderr_of_failure(&["snapshot", "hashkv", &file, "--rev=9999"])
             .contains("required revision is a future revision")
     );
-    stdout_of(KELSON, &["snapshot", "restore", &file, "--data-dir", &new]);
+    stdout_of(KELSON, &["snapshot", "restore", &file, "--data-dir", &new, KEEP_REVISION]);
     let member = Member::on_data_dir(KELSON, &new).started().await;
     let client = member.connect().await;
     assert_eq!(client.read_state().await, before);
@@ -111,7 +112,7 @@ async fn etcd_snapshot_restores_into_kelson() {
     let (db, bare) = (format!("{old}/member/snap/db"), scratch.path("bare"));
     let refused = stderr_of_failure(&["snapshot", "restore", &db, "--data-dir", &bare]);
     assert!(refused.contains(&db) && refused.contains("--skip-hash-check"), "{refused}");
-    stdout_of(KELSON, &["snapshot", "restore", &db, "--data-dir", &bare, "--skip-hash-check"]);
+    stdout_of(KELSON, &["snapshot", "restore", &db, "--data-dir", &bare, "--skip-hash-check", KEEP_REVISION]);
     let member = Member::on_data_dir(KELSON, &bare).started().await;
     assert_eq!(member.connect().await.read_state().await, before);
 }
@@ -140,7 +141,7 @@ async fn kelson_snapshot_restores_into_etcd() {
     let after = client.read_state().await;
     let (again, third) = (scratch.path("again.db"), scratch.path("third"));
     stdout_of(KELSON, &["snapshot", "save", &again, "--endpoints", &etcd.client_url]);
-    stdout_of(KELSON, &["snapshot", "restore", &again, "--data-dir", &third]);
+    stdout_of(KELSON, &["snapshot", "restore", &again, "--data-dir", &third, KEEP_REVISION]);
     let member = Member::on_data_dir(KELSON, &third).started().await;
     assert_eq!(member.connect().await.read_state().await, after);
 }
@@ -165,7 +166,7 @@ async fn bump_revision_matches_etcdutl() {
     assert_eq!(member.connect().await.read_state().await, theirs);
     drop(member);
     // etcdutl bumps the revision with a keyless record, which kelson must also read.
-    stdout_of(KELSON, &["snapshot", "restore", &bumped, "--data-dir", &again]);
+    stdout_of(KELSON, &["snapshot", "restore", &bumped, "--data-dir", &again, KEEP_REVISION]);
     let member = Member::on_data_dir(KELSON, &again).started().await;
     assert_eq!(member.connect().await.read_state().await, theirs);
 }
@@ -247,7 +248,7 @@ async fn revision_term_and_index_continue_from_snapshot() {
     let scratch = Scratch::new();
     let (file, plain, bumped) = (scratch.path("s.db"), scratch.path("plain"), scratch.path("bumped"));
     write(&file, |_| ());
-    stdout_of(KELSON, &["snapshot", "restore", &file, "--data-dir", &plain]);
+    stdout_of(KELSON, &["snapshot", "restore", &file, "--data-dir", &plain, KEEP_REVISION]);
     let member = Member::on_data_dir(KELSON, &plain).started().await;
     let client = member.connect().await;
     assert_eq!(client.all_at(0).await.unwrap().count, 2);

@@ -5,7 +5,7 @@ use std::path::Path;
 use kelson::internal::offline::salvage::{SalvageReport, recover};
 
 use crate::args::{Command, CommandError, Flag, Matches, option};
-use crate::common::{KEY_FILE, KMS, plural, warn_about_reused_revisions};
+use crate::common::{KEY_FILE, KMS, describe_bump, plural};
 
 /// The `recover` command.
 pub const COMMAND: Command = Command {
@@ -18,7 +18,7 @@ check `kelson backup list` first.
 
 The result is a new single-member cluster with all keys, revisions, leases, users and roles up to
 some revision. Recovery stops at the first WAL entry that is neither intact nor already part of the
-stored state.
+stored state. The revision is then bumped and marked as compacted.
 
 The corrupt directory is not modified and may be mounted read-only. The new directory temporarily
 needs additional space equal to the size of the corrupt one.",
@@ -48,15 +48,22 @@ fn run(matches: &Matches) -> Result<String, CommandError> {
     let config = crate::snapshot::config(matches).map_err(CommandError::Usage)?;
     let dir = matches.single_arg("DIRECTORY").map_err(CommandError::Usage)?;
     let report = recover(&config, Path::new(dir), matches.value("from-wal-dir").map(Path::new))?;
-    // Even an intact directory may be that of a lagging member.
-    let remedy = "save a snapshot of the new member and restore it with --bump-revision 1000000000 --mark-compacted";
-    warn_about_reused_revisions(report.revision, remedy);
     Ok(format_summary(&report))
 }
 
 fn format_summary(recovered: &SalvageReport) -> String {
-    let SalvageReport { data_dir, revision, keys, index, lost, is_wal_end_known, corruptions, lost_records } =
-        recovered;
+    let SalvageReport {
+        data_dir,
+        revision,
+        keys,
+        bump_revision,
+        index,
+        lost,
+        is_wal_end_known,
+        had_other_voters,
+        corruptions,
+        lost_records,
+    } = recovered;
     let mut out = String::new();
     for location in corruptions {
         out.push_str(&format!("corrupt: {location}\n"));
@@ -64,11 +71,17 @@ fn format_summary(recovered: &SalvageReport) -> String {
     for records in lost_records {
         out.push_str(&format!("LOST: {records}\n"));
     }
+    if *had_other_voters {
+        out.push_str(
+            "UNKNOWN: the cluster had other voting members, so it may have acknowledged writes that are missing \
+             here, and may have discarded the last writes that are here\n",
+        );
+    }
     match lost {
         None if !is_wal_end_known => out.push_str(&format!(
             "UNKNOWN: any writes after revision {revision} are lost; the WAL or its watermark is missing or corrupt\n"
         )),
-        None if !lost_records.is_empty() => {}
+        None if *had_other_voters || !lost_records.is_empty() => {}
         // A zeroed end of the WAL looks like a torn write if the watermark is stale.
         None if corruptions.is_empty() => out.push_str("No corruption found; no data loss detected\n"),
         None => out.push_str("No data loss detected\n"),
@@ -76,5 +89,6 @@ fn format_summary(recovered: &SalvageReport) -> String {
             .push_str(&format!("LOST: every revision from {} onward (WAL entries {first} to {last})\n", revision + 1)),
     }
     let (dir, keys) = (data_dir.display(), plural(keys, "key"));
-    out + &format!("Recovered into {dir}: revision {revision}, {keys}, up to WAL entry {index}\n")
+    out.push_str(&format!("Recovered into {dir}: revision {revision}, {keys}, up to WAL entry {index}\n"));
+    out + &describe_bump(*revision, *bump_revision)
 }

@@ -4,6 +4,7 @@
 //! match the original's, but `snapshot restore` creates a kelson data directory.
 
 pub mod database;
+mod kubernetes;
 pub mod legacy;
 
 use std::ffi::OsString;
@@ -216,7 +217,12 @@ async fn restore_snapshot(matches: Matches) -> Result<(), ExitError> {
         // advertised URL is rejected, as in etcdutl.
         (matches.is_given(name) || *name == "initial-cluster") && *name != "write-out"
     });
-    let mut restore_args = Matches::from_values(names.map(|name| (name, matches.text(name).to_owned())));
+    let mut values: Vec<_> = names.map(|name| (name, matches.text(name).to_owned())).collect();
+    // Scripts compare the revision with the snapshot's, but an API server must not see it go back.
+    if !matches.is_given(restore::BUMP.name) && !kubernetes::has_written(Path::new(&file)) {
+        values.push((restore::BUMP.name, "0".to_owned()));
+    }
+    let mut restore_args = Matches::from_values(values);
     restore_args.args.push(file.clone().into());
     match restore::run(&restore_args) {
         // etcdutl prints nothing to stdout.

@@ -8,8 +8,9 @@ use kelson::internal::offline::export::{ExportSummary, export};
 use kelson::restore::Source;
 use parking_lot::Mutex;
 
+use super::restore::{BUMP, MARK, parse_bump};
 use crate::args::{Command, CommandError, Flag, Matches, exit, option, switch};
-use crate::common::{KEY_FILE, KMS, plural, warn_about_reused_revisions};
+use crate::common::{KEY_FILE, KMS, describe_bump, plural};
 use crate::progress::Progress;
 
 /// The `export` command group.
@@ -30,9 +31,12 @@ pub const COMMAND: Command = Command {
     long: "Creates an etcd data directory from a kelson or etcd snapshot file, or from the data directory of a
 stopped kelson member. Use it to migrate back to etcd.
 
-All keys, revisions, leases, alarms, users and roles are exported. The previous membership, auth
-tokens (users log in again) and remaining lease times (TTLs restart) are not. The output is
-unencrypted even if the source is encrypted, because etcd cannot read encrypted files.
+All keys, leases, alarms, users and roles are exported. The previous membership, auth tokens (users
+log in again) and remaining lease times (TTLs restart) are not. The output is unencrypted even if the
+source is encrypted, because etcd cannot read encrypted files.
+
+As in a restore, the revision is bumped and marked as compacted. A target of kelson migrate --to
+needs --bump-revision 0.
 
 The directory belongs to a new cluster with one member, or with the members of --initial-cluster.
 Export the same SOURCE once per member, with that member's --name. Start etcd with the same --name
@@ -63,6 +67,8 @@ pub const FLAGS: &[Flag] = &[
     ),
     option("initial-advertise-peer-urls", "URLS", "The member's peer URLs. Default: http://localhost:2380"),
     switch("skip-hash-check", "Do not verify the snapshot file's SHA-256 trailer."),
+    BUMP,
+    MARK,
     KEY_FILE,
     KMS,
 ];
@@ -71,20 +77,20 @@ pub const FLAGS: &[Flag] = &[
 pub fn run(matches: &Matches) -> Result<String, CommandError> {
     let file = matches.single_arg("SOURCE").map_err(CommandError::Usage)?.into();
     let skip_hash_check = matches.try_is_on("skip-hash-check").map_err(CommandError::Usage)?;
-    let from = Source { file, skip_hash_check, ..Source::default() };
+    let from = Source { file, skip_hash_check, bump_revision: parse_bump(matches).map_err(CommandError::Usage)? };
     let config = super::restore::config(matches).map_err(CommandError::Usage)?;
     let progress = Mutex::new(Progress::new());
     progress.lock().set_message(&format!("reading {}", from.file.display()));
     let on_progress = Arc::new(move |bytes, total| progress.lock().update(bytes, total));
     let from_wal_dir = matches.value("from-wal-dir").map(Path::new);
     let exported = export(&config, &from, from_wal_dir, on_progress).map_err(CommandError::Failed)?;
-    let ExportSummary { data_dir, revision, keys, leases, users } = exported;
-    warn_about_reused_revisions(revision, "copy the later revisions with `kelson migrate --to`");
+    let ExportSummary { data_dir, revision, bump_revision, keys, leases, users } = exported;
+    let bump = describe_bump(revision.saturating_sub_unsigned(bump_revision), bump_revision);
     let counts = [plural(keys, "key"), plural(leases, "lease"), plural(users, "user")].join(", ");
     let dir = data_dir.display();
     let warning = match from.file.is_dir() && config.initial_cluster.len() > 1 {
         true => "warning: export every member from this same directory; another member's may hold another state\n",
         false => "",
     };
-    Ok(format!("Exported into {dir} for etcd: revision {revision}, {counts}\n{warning}"))
+    Ok(format!("Exported into {dir} for etcd: revision {revision}, {counts}\n{bump}{warning}"))
 }

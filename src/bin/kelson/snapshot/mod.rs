@@ -24,7 +24,7 @@ pub const GROUP: Command = Command {
     usage: "COMMAND",
     long: "Saves, inspects and restores snapshots. The files use etcd's format, so kelson and etcd's tools can
 read each other's snapshots.",
-    example: "  From etcd to kelson, with the same keys, revisions and leases:
+    example: "  From etcd to kelson, with the same keys and leases:
     etcdctl snapshot save backup.db
     kelson snapshot restore backup.db --data-dir /var/lib/kelson
     kelson --data-dir /var/lib/kelson

@@ -12,9 +12,9 @@ use kelson::internal::bootstrap::replayed_restore;
 use kelson::restore::{self, Restored, Source};
 
 use super::backups::replay;
-use super::single_member::{count_members, warn_if_unintended};
+use super::single_member;
 use crate::args::{Command, CommandError, Flag, Matches, exit, option, switch};
-use crate::common::{KEY_FILE, KMS, plural, warn_about_reused_revisions};
+use crate::common::{KEY_FILE, KMS, describe_bump, plural};
 use crate::process::memory_tuning;
 use crate::progress::Progress;
 
@@ -24,9 +24,13 @@ pub const COMMAND: Command = Command {
     usage: "FILE --data-dir DIR\n--from LOCATION [--at REVISION|TIME] --data-dir DIR",
     short: "Create a data directory from a snapshot file or from backups",
     long: "Creates the data directory for a member of a new cluster from a kelson or etcd snapshot file. All
-keys, revisions, leases (TTLs restart) and alarms are restored. The directory must not already hold
-a member. Start the member with the same --name and --initial-* flags as given here. For several
-members, restore each from the same file, with the same --initial-cluster and its own --name.
+keys, leases (TTLs restart) and alarms are restored. The directory must not already hold a member.
+Start the member with the same --name and --initial-* flags as given here. For several members,
+restore each from the same file, with the same --initial-cluster and its own --name.
+
+The revision is bumped and marked as compacted, so that no revision of the old cluster is issued
+again. Resumed watches fail, and their clients list again. --replica and --bump-revision 0 keep the
+revision and the history.
 
 With --from, performs a point-in-time restore from backups (see kelson --backup-dir).
 
@@ -37,8 +41,8 @@ With --from, performs a point-in-time restore from backups (see kelson --backup-
   To a given revision:
   kelson restore --from /backup/kelson --at 1234 --data-dir /var/lib/kelson
 
-  Under Kubernetes, to invalidate stale caches (as the Kubernetes documentation advises for etcd):
-  kelson snapshot restore backup.db --data-dir /var/lib/kelson --bump-revision 1000000000 --mark-compacted
+  With its history, to read old revisions:
+  kelson snapshot restore backup.db --data-dir /tmp/kelson --bump-revision 0
 
   One of three members:
   kelson snapshot restore backup.db --data-dir /var/lib/kelson --name a \\
@@ -79,12 +83,8 @@ pub const FLAGS: &[Flag] = &[
         "skip-hash-check",
         "Do not verify the SHA-256 trailer. Required for a copy of etcd's member/snap/db, which has none.",
     ),
-    option(BUMP, "N", "Increase the latest revision by N. Requires --mark-compacted. Default: 0"),
-    switch(
-        MARK,
-        "Mark all revisions as compacted, so that old watches are canceled and clients relist. Requires \
-             --bump-revision.",
-    ),
+    BUMP,
+    MARK,
     switch(
         "replica",
         "Start as the target of kelson migrate --to: reject other writes, and let no lease expire. Give it for every \
@@ -96,8 +96,19 @@ pub const FLAGS: &[Flag] = &[
     option("write-out", "FORMAT", "Has no effect, as in etcdutl.").short('w'),
 ];
 
-const BUMP: &str = "bump-revision";
-const MARK: &str = "mark-compacted";
+/// The `--bump-revision` flag.
+pub const BUMP: Flag = option(
+    "bump-revision",
+    "N",
+    "Increase the latest revision by N, with --mark-compacted. 0 keeps the revision and the history. Default: \
+     enough to skip the old cluster's revisions",
+);
+/// The `--mark-compacted` flag.
+pub const MARK: Flag = switch(
+    "mark-compacted",
+    "Mark all revisions as compacted, so that old watches are canceled and clients relist. Goes with a \
+     --bump-revision above 0.",
+);
 /// Flags that are passed to the server's configuration parser.
 const SERVER_FLAGS: [&str; 8] = [
     "data-dir",
@@ -115,14 +126,13 @@ pub fn run(matches: &Matches) -> Result<String, CommandError> {
     let source = parse_source(matches).map_err(CommandError::Usage)?;
     let config = config(matches).map_err(CommandError::Usage)?;
     let is_replica = matches.try_is_on("replica").map_err(CommandError::Usage)?;
-    if is_replica && source.bump_revision > 0 {
-        return Err(CommandError::Usage(format!("--replica and --{BUMP} are mutually exclusive")));
+    if is_replica && source.bump_revision.is_some_and(|bump| bump > 0) {
+        return Err(CommandError::usage("--replica and --bump-revision are mutually exclusive"));
     }
     check_kind_of_source(matches, &source).map_err(CommandError::Failed)?;
     let Some(from) = matches.value("from") else {
-        let restored = restore(&config, &source, is_replica)?;
-        warn_if_unintended(matches, count_members(&source.file, &config.encryption));
-        return Ok(format_summary(&restored));
+        single_member::reject_split(matches, || single_member::may_list_several(&source.file, &config.encryption))?;
+        return Ok(format_summary(&restore(&config, &source, is_replica)?));
     };
     let mut restore_point = String::new();
     let restored = replayed_restore::restore(&config, source.bump_revision, is_replica, |files| {
@@ -130,11 +140,10 @@ pub fn run(matches: &Matches) -> Result<String, CommandError> {
         let replayed = replay(from, matches.value("at"), &config.encryption, workspace)?;
         restore_point = replayed.to_string();
         let state = replayed.state.into_loaded();
-        warn_if_unintended(matches, Some(state.applied_state.membership.nodes().count()));
-        Ok(state)
+        single_member::reject_split(matches, || state.applied_state.membership.nodes().count() > 1)?;
+        Ok((state, replayed.highest_revision))
     });
     let restored = restored.map_err(CommandError::failed)?;
-    warn_unless_bumped(&restored, &source, is_replica);
     Ok(format!("Found {restore_point}\n{}", format_summary(&restored)))
 }
 
@@ -143,16 +152,7 @@ fn restore(config: &Config, source: &Source, is_replica: bool) -> Result<Restore
     let progress = RefCell::new(Progress::new());
     let on_progress = |bytes, total| progress.borrow_mut().update(bytes, total);
     let restore = if is_replica { restore::restore_replica } else { restore::restore_with_progress };
-    let restored = restore(config, source, &on_progress).map_err(CommandError::failed)?;
-    drop(progress);
-    warn_unless_bumped(&restored, source, is_replica);
-    Ok(restored)
-}
-
-fn warn_unless_bumped(restored: &Restored, source: &Source, is_replica: bool) {
-    if source.bump_revision == 0 && !is_replica {
-        warn_about_reused_revisions(restored.revision, "restore with --bump-revision 1000000000 --mark-compacted");
-    }
+    restore(config, source, &on_progress).map_err(CommandError::failed)
 }
 
 /// Builds the new member's configuration from the flags.
@@ -170,16 +170,21 @@ pub fn config(matches: &Matches) -> Result<Config, String> {
     }
 }
 
-fn parse_source(matches: &Matches) -> Result<Source, String> {
-    let bump_revision = match matches.value(BUMP) {
-        None => 0,
-        Some(number) => number
-            .parse()
-            .map_err(|_| format!("invalid value \"{number}\" for --{BUMP}: expected a number of revisions"))?,
+/// Reads [`BUMP`] and [`MARK`]. Returns `None` if kelson is to choose the amount.
+pub fn parse_bump(matches: &Matches) -> Result<Option<u64>, String> {
+    let parse = |number: &str| {
+        let invalid = |_| format!("invalid value \"{number}\" for --bump-revision: expected a number of revisions");
+        number.parse::<u64>().map_err(invalid)
     };
-    if (bump_revision > 0) != matches.try_is_on(MARK)? {
-        return Err(format!("--{BUMP} and --{MARK} must be used together"));
+    let bump = matches.value(BUMP.name).map(parse).transpose()?;
+    if bump.is_some_and(|bump| bump > 0) != matches.try_is_on(MARK.name)? {
+        return Err("--bump-revision and --mark-compacted must be used together".to_owned());
     }
+    Ok(bump)
+}
+
+fn parse_source(matches: &Matches) -> Result<Source, String> {
+    let bump_revision = parse_bump(matches)?;
     let file = match (matches.value("from"), matches.value("at"), &matches.args[..]) {
         (Some(_), _, []) => PathBuf::new(),
         (Some(_), _, [file, ..]) => {
@@ -205,7 +210,7 @@ fn check_kind_of_source(matches: &Matches, source: &Source) -> Result<(), String
 }
 
 fn format_summary(restored: &Restored) -> String {
-    let Restored { data_dir, revision, compact_revision, keys, leases, alarms, users, roles } = restored;
+    let Restored { data_dir, revision, compact_revision, bump_revision, keys, leases, alarms, users, roles } = restored;
     let counts = [
         plural(keys, "key"),
         plural(leases, "lease"),
@@ -214,7 +219,9 @@ fn format_summary(restored: &Restored) -> String {
         plural(roles, "role"),
     ]
     .join(", ");
-    format!("Restored into {}: revision {revision}, compacted at {compact_revision}, {counts}\n", data_dir.display())
+    let (dir, bump) =
+        (data_dir.display(), describe_bump(revision.saturating_sub_unsigned(*bump_revision), *bump_revision));
+    format!("Restored into {dir}: revision {revision}, compacted at {compact_revision}, {counts}\n{bump}")
 }
 
 #[cfg(test)]
@@ -227,8 +234,9 @@ mod tests {
 
     #[test]
     fn bump_revision_and_mark_compacted_require_each_other() {
-        assert_eq!(source_of(&["f", "--bump-revision", "5", "--mark-compacted"]).unwrap().bump_revision, 5);
-        assert_eq!(source_of(&["f", "--bump-revision=0"]).unwrap().bump_revision, 0);
+        assert_eq!(source_of(&["f", "--bump-revision", "5", "--mark-compacted"]).unwrap().bump_revision, Some(5));
+        assert_eq!(source_of(&["f", "--bump-revision=0"]).unwrap().bump_revision, Some(0));
+        assert_eq!(source_of(&["f"]).unwrap().bump_revision, None);
         for args in [&["f", "--bump-revision=5"][..], &["f", "--mark-compacted"]] {
             assert!(source_of(args).unwrap_err().contains("must be used together"), "{args:?}");
         }

@@ -1,4 +1,4 @@
-//! Warns when `restore` makes a single-member cluster that the operator may not expect.
+//! Keeps `restore` from turning each member of a cluster into a cluster of its own.
 
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
@@ -9,26 +9,23 @@ use kelson::internal::storage::fs::encrypted::disk_for;
 
 use crate::args::Matches;
 
-/// Returns the number of members that a snapshot file lists, or `None` if that is unknown.
-pub fn count_members(file: &Path, encryption: &Encryption) -> Option<usize> {
+/// Returns true if a snapshot file may list several members. An unreadable file lists none, because
+/// the restore reports its error.
+pub fn may_list_several(file: &Path, encryption: &Encryption) -> bool {
     // A device, such as a terminal, would ask for the keys again.
     let is_device = |path: &PathBuf| path.metadata().is_ok_and(|file| file.file_type().is_char_device());
-    if encryption.key_file.as_ref().is_some_and(is_device) {
-        return None;
-    }
-    let disk = disk_for(encryption).ok()?;
-    let reader = SnapshotReader::open_on(&*disk, file).ok()?;
-    Some(reader.members().ok()?.len()).filter(|&count| count > 0)
+    let read_members = || SnapshotReader::open_on(&*disk_for(encryption).ok()?, file).ok()?.members().ok();
+    encryption.key_file.as_ref().is_some_and(is_device) || read_members().is_some_and(|members| members.len() > 1)
 }
 
-/// Warns if `--initial-cluster` is missing, although the source had several members. If their number
-/// is unknown, the flags of one member count as a sign of several.
-pub fn warn_if_unintended(matches: &Matches, member_count: Option<usize>) {
+/// Rejects the flags of one member without `--initial-cluster`, as etcdutl does, but only if the source
+/// had several members.
+pub fn reject_split(matches: &Matches, had_several_members: impl FnOnce() -> bool) -> Result<(), String> {
     let names_member = ["name", "initial-advertise-peer-urls"].iter().any(|flag| matches.value(flag).is_some());
-    if matches.value("initial-cluster").is_none() && member_count.map_or(names_member, |count| count > 1) {
-        eprintln!(
-            "warning: without --initial-cluster, this member becomes the only member of its cluster, whatever flags \
-             it starts with. To restore several members, give each restore the same --initial-cluster"
-        );
+    if names_member && matches.value("initial-cluster").is_none_or(str::is_empty) && had_several_members() {
+        return Err("missing flag --initial-cluster: without it, each restored member becomes a separate cluster. \
+                    List all members of the new cluster in it, even if there is only one"
+            .to_owned());
     }
+    Ok(())
 }

@@ -259,7 +259,8 @@ impl Peer {
             tracing::error!(
                 member = format!("{:x}", self.id),
                 "a member was not restored from the same snapshot as this one, and its messages are rejected; \
-                 restore every member from one file, with the same --bump-revision and --replica"
+                 restore every member from one file, with the same --bump-revision and --replica. The default bump \
+                 depends on the tool and on the backups, and each restore prints its own"
             );
         }
     }

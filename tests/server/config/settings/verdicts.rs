@@ -102,8 +102,8 @@ async fn members_restored_without_their_cluster_are_reported() {
         let restore =
             format!("snapshot restore s.db --name={name} --initial-advertise-peer-urls={peer_url} --data-dir={data}");
         shell.assert_rejects(&format!("utl {restore}"), "couldn't find local name");
-        let output = shell.output(&restore);
-        assert!(output.status.success() && String::from_utf8_lossy(&output.stderr).contains("the only member"));
+        shell.assert_rejects(&restore, "missing flag --initial-cluster");
+        shell.run(&format!("{restore} --initial-cluster={name}={peer_url} --bump-revision=0")).unwrap();
         member.restart();
         member.ready().await;
         let member = &*member;

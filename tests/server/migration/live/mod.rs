@@ -22,7 +22,7 @@ use tonic::Status;
 
 use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
-use crate::helpers::dataset::StoreClient;
+use crate::helpers::dataset::{KEEP_REVISION, StoreClient};
 
 const FAST_HASHES: &[&str] = &["--bcrypt-cost=4"];
 const ROOT: &[&str] = &["--user", "root:secret"];
@@ -43,7 +43,7 @@ async fn start_target(source: &Member, scratch: &Scratch, flags: &[&str]) -> Mem
     let file = scratch.path("snapshot.db");
     let dir = scratch.path("target");
     stdout_of(KELSON, &[&["snapshot", "save", &file, "--endpoints", &source.client_url], ROOT].concat());
-    stdout_of(KELSON, &[&["snapshot", "restore", &file, "--data-dir", &dir], flags].concat());
+    stdout_of(KELSON, &[&["snapshot", "restore", &file, "--data-dir", &dir, KEEP_REVISION], flags].concat());
     Member::on_data_dir(KELSON, &dir).with_flags(FAST_HASHES).started().await
 }
 

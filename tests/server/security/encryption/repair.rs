@@ -147,7 +147,7 @@ async fn recover_replays_a_separate_wal_with_two_keys_and_changes_nothing() {
     assert!(is_made && output.contains("corrupt: ") && !output.contains("LOST"), "{output}");
     assert!(files(&old) == before, "recover changed the directory that it read");
     file.set(&KEYS[2..]);
-    assert!(open_recovered(&new, &[&file.flag()]).await == expected);
+    open_recovered(&new, &[&file.flag()]).await.assert_bumped_from(&expected);
 }
 
 #[tokio::test]
@@ -166,5 +166,5 @@ async fn recover_encrypts_what_it_reads_from_an_unencrypted_member() {
     let (is_made, output) = run(&["recover", data, "--data-dir", target, &file.flag()]);
     assert!(is_made, "{output}");
     assert!(files(&member.data) == before, "recover changed the directory that it read");
-    assert!(open_recovered(&new, &[&file.flag()]).await == expected);
+    open_recovered(&new, &[&file.flag()]).await.assert_bumped_from(&expected);
 }

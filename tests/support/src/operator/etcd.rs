@@ -41,7 +41,7 @@ impl Cluster<'_> {
         for at in self.all() {
             let (mut command, root) = (self.kelson(), self.new_path("exported"));
             tree::create_dir(&root)?;
-            command.args(["export", "etcd-data-dir"]).arg(source.join(DATA));
+            command.args(["export", "etcd-data-dir", "--bump-revision=0"]).arg(source.join(DATA));
             command.args(source_wal.flag(&source).map(|flag| flag.replacen("--wal-dir", "--from-wal-dir", 1)));
             command.args(self.identity_flags(at, &root, self.members[at].wal));
             self.tool("export", command)?;

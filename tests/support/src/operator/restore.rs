@@ -64,6 +64,8 @@ impl Cluster<'_> {
         };
         let (file, state) = &self.snapshots[snapshot];
         command.args(words.split(' ')).arg(file).args(self.identity_flags(at, root, wal));
+        // The model has the snapshot's revision.
+        command.arg("--bump-revision=0");
         self.note(format!("restore {} to {state} with {tool:?}, WAL directory {wal:?}", self.members[at].name));
         self.tool("restore", command)
     }

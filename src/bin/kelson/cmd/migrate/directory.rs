@@ -10,6 +10,8 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kelson::Config;
 use kelson::internal::backup::timestamp;
+use kelson::internal::base::clock::Clock;
+use kelson::internal::bootstrap::revision_bump;
 use kelson::internal::offline::standby::{GivenFlags, SourceProgress, Standby};
 use kelson::internal::state::Store;
 use kelson::proto::mvccpb;
@@ -23,12 +25,10 @@ use super::progress::Progress;
 use super::target::{ENDED_LEASE_TTL_SECONDS, LeaseCheck, Target, require_not_ahead};
 use super::users::{Accounts, Fencing};
 use super::verify::{Copies, Reader};
+use crate::common::describe_bump;
 
 /// Interval between updates of the progress file.
 const PROGRESS_FILE_INTERVAL: Duration = Duration::from_secs(1);
-/// Revisions that `--without-source` skips after the last one that the source reported. The source
-/// may have run on unseen; this covers a week at 1,500 writes per second.
-const LOST_REVISIONS_MAX: u64 = 1_000_000_000;
 
 /// A standby data directory.
 pub struct Directory {
@@ -93,12 +93,12 @@ impl Directory {
             return Err(Error::Fatal(format!("{path} has received no data from a source: check --data-dir")));
         }
         let summary = self.summary("not compared with the source") + &self.describe_lost_writes();
-        self.standby.bump_revision(self.saved_progress().lag().unsigned_abs() + LOST_REVISIONS_MAX)?;
-        let revision = self.standby.finish()?;
-        Ok(format!(
-            "{summary}The member continues after revision {revision}, which is marked as compacted, so resumed watches \
-             fail and their clients list again.\n"
-        ))
+        let revision = self.revision();
+        let known = revision.max(self.saved_progress().source_revision);
+        let bump = revision_bump::for_cluster(known, &Clock::system()).abs_diff(revision);
+        self.standby.bump_revision(bump)?;
+        self.standby.finish()?;
+        Ok(summary + &describe_bump(revision, bump))
     }
 
     fn summary(&self, method: &str) -> String {
@@ -149,7 +149,12 @@ impl Target for Directory {
             )));
         }
         // A new snapshot must not replace revisions that the source has lost.
-        require_not_ahead(source, self.revision()).await?;
+        let revision = self.revision();
+        let latest = require_not_ahead(source, revision).await?;
+        if self.standby.state().is_some() && revision_bump::is_likely_bump(revision, latest) {
+            let endpoint = source.endpoint();
+            return Err(Error::Diverged(format!("{endpoint} has jumped from revision {revision} to {latest}")));
+        }
         if self.needs_snapshot {
             let saved = source.member.save(&*self.standby.snapshot_disk(), &self.standby.snapshot_path()).await;
             saved.map_err(Error::Unavailable)?;

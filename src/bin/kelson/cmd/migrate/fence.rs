@@ -9,7 +9,10 @@
 //! The cluster replicates and stores all three, so they outlast this process. Every function here
 //! can be repeated after a failure.
 
+use kelson::internal::api::grpc::maintenance::PROMOTE_REPLICA;
+use kelson::internal::base::clock::Clock;
 use kelson::internal::base::shell::shell_quote;
+use kelson::internal::bootstrap::revision_bump;
 use kelson::internal::state::auth::ROOT;
 use kelson::internal::state::freeze;
 use kelson::proto::etcdserverpb as pb;
@@ -18,6 +21,7 @@ use pb::alarm_request::AlarmAction;
 use super::cluster::Cluster;
 use super::connection::{CALL_TIMEOUT, Connection, marked, within};
 use super::error::{Error, Result};
+use crate::common::describe_bump;
 
 /// The owner of the freeze of `--finish --fence`. Each attempt to switch has an owner of its own.
 pub const FINISH_OWNER: u32 = 0;
@@ -165,7 +169,8 @@ pub async fn lock_out(member: &mut Connection) -> Result<bool> {
     Ok(true)
 }
 
-/// Ends replica mode and a lockout. Returns the names of those that were in force.
+/// Ends replica mode and a lockout, on a cluster that has all revisions. Returns the names of those
+/// that were in force.
 pub async fn admit_clients(member: &mut Connection) -> Result<Vec<&'static str>> {
     let mut removed = Vec::new();
     if member.status().await?.is_replica == Some(true) {
@@ -182,10 +187,45 @@ pub async fn admit_clients(member: &mut Connection) -> Result<Vec<&'static str>>
     Ok(removed)
 }
 
-/// `--unfreeze`: removes everything that a migration has put on `cluster`, but no other alarm.
+/// Ends replica mode on a cluster that may lack revisions of its source, and skips those. Returns the
+/// line that reports the bump.
+async fn promote(member: &Connection) -> Result<String> {
+    let revision = member.revision().await?;
+    let bumped = revision_bump::for_cluster(revision, &Clock::system());
+    let request = pb::AlarmRequest { action: PROMOTE_REPLICA, member_id: bumped.cast_unsigned(), alarm: 0 };
+    member.call(member.maintenance().alarm(marked(member.request(request)))).await.map_err(|error| {
+        Error::Fatal(format!(
+            "cannot promote the replica: {error}. Every member must be running and upgraded. If that is not \
+             possible, save a snapshot of the replica and restore it"
+        ))
+    })?;
+    Ok(describe_bump(revision, bumped.abs_diff(revision)))
+}
+
+/// `--to --finish --without-source`: like [`remove_all`], but `cluster` must be a replica.
+pub async fn finish_without_source(cluster: &Cluster) -> Result<String> {
+    if cluster.connect().await?.status().await?.is_replica != Some(true) {
+        return Err(Error::Fatal(format!(
+            "{cluster} is not in replica mode: unless it has been promoted already, save a snapshot of it and restore \
+             that"
+        )));
+    }
+    remove_all(cluster).await
+}
+
+/// `--unfreeze`: removes everything that a migration has put on `cluster`, but no other alarm. A
+/// replica is promoted.
 pub async fn remove_all(cluster: &Cluster) -> Result<String> {
     let mut member = cluster.connect().await?;
-    let mut removed = admit_clients(&mut member).await?;
+    let mut removed = Vec::new();
+    let mut consequence = "If that one has issued later revisions, its writes are not here, and its clients must be \
+                           restarted, or their watches will skip writes.\n"
+        .to_owned();
+    if member.status().await?.is_replica == Some(true) {
+        consequence = format!("Any writes that were not replicated are lost.\n{}", promote(&member).await?);
+        removed.push("replica mode");
+    }
+    removed.extend(admit_clients(&mut member).await?);
     for owner in member.status().await?.freezes() {
         lift_freeze(&member, owner).await?;
         removed.push("the freeze");
@@ -194,9 +234,7 @@ pub async fn remove_all(cluster: &Cluster) -> Result<String> {
     let mut summary = match removed.is_empty() {
         true => format!("No migration restricts {cluster}.\n"),
         false => format!(
-            "Lifted {} on {cluster}. Stop any running kelson migrate, and the migration's other cluster. If that one \
-             has issued later revisions, its writes are not here, and its clients must be restarted, or their watches \
-             will skip writes.\n",
+            "Lifted {} on {cluster}. Stop any running kelson migrate, and the migration's other cluster. {consequence}",
             removed.join(" and ")
         ),
     };

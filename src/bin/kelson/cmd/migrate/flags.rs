@@ -12,6 +12,7 @@ use crate::common::{KEY_FILE, KMS};
 pub const USAGE: &str = "--from URLS --to URLS [--listen-addr ADDRESS --state-dir DIR]
 --state-dir DIR --switch-to target|source
 --from URLS --data-dir DIR
+--to URLS|--data-dir DIR --finish --without-source
 --from URLS --unfreeze";
 
 /// The description in the help.
@@ -30,11 +31,12 @@ With --listen-addr, the command also forwards clients' gRPC calls to the source.
 moves those clients to the target, or back, without a failed call.
 
 With --data-dir, the copy is the data directory of a new member. Progress is also written to
-DIR/standby.prom. If the source is lost, finish with --finish --without-source. The directory keeps
-the member's peer URLs and token until a later command gives other ones.
+DIR/standby.prom. The directory keeps the member's peer URLs and token until a later command gives
+other ones.
 
 Without a switch, end the migration by repeating the command with --finish --fence. That freezes the
-source, copies the remaining writes and compares hashes. --unfreeze lifts the freeze.
+source, copies the remaining writes and compares hashes. --unfreeze lifts the freeze. If the source
+is lost, --finish --without-source promotes a replica or a directory with the data that it has.
 
 The TLS and authentication flags are those of etcdctl, apply to both clusters and can be set through
 etcdctl's environment variables. If authentication is enabled, connect as root. With --data-dir,
@@ -77,7 +79,10 @@ pub const FLAGS: &[Flag] = &[
         "without-source",
         "With --finish: the source is lost; keep the data received so far, and bump the revision.",
     ),
-    switch("unfreeze", "Lift the freeze, the lockout and replica mode on the cluster of --from."),
+    switch(
+        "unfreeze",
+        "Lift the freeze and the lockout on the cluster of --from. A replica is promoted as with --without-source.",
+    ),
     option("listen-addr", "ADDRESS", "With --to: address on which to serve clients, such as 10.0.0.5:2379"),
     option("cert-file", "FILE", "Server certificate (PEM) to present to clients."),
     option("key-file", "FILE", "Private key for --cert-file."),
@@ -122,7 +127,7 @@ const NEEDS: &[(&str, &[&str])] = &[
 /// Each flag, and the flags that it excludes.
 const EXCLUDES: &[(&str, &[&str])] = &[
     ("finish", &["standby", "listen-addr"]),
-    ("to", &["data-dir", "without-source"]),
+    ("to", &["data-dir"]),
     ("without-source", &["from"]),
     ("unfreeze", &["to", "data-dir", "finish", "standby", "listen-metrics-urls", "verify-interval"]),
     (

@@ -68,12 +68,17 @@ impl From<Error> for CommandError {
 
 fn run(matches: &Matches) -> Result<String, CommandError> {
     let matches = &flags::read(matches)?;
-    if matches.is_on("without-source") {
+    let is_source_lost = matches.is_on("without-source");
+    if is_source_lost && matches.value("to").is_none() {
         return Ok(open_directory(matches)?.finish_without_source()?);
     }
     let runtime = spawn_io_runtime().map_err(|error| format!("cannot start the runtime: {error}"))?;
     if let Some(side) = matches.value("switch-to") {
         return runtime.block_on(order_switch(matches, side));
+    }
+    if let Some(to) = matches.value("to").filter(|_| is_source_lost) {
+        let target = Cluster::new(Source::connector(matches)?(to)?);
+        return Ok(runtime.block_on(fence::finish_without_source(&target))?);
     }
     let from = matches.value("from").ok_or_else(|| CommandError::usage("missing required flag --from"))?;
     let connector = Source::connector(matches)?;

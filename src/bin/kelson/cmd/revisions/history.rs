@@ -1,6 +1,7 @@
 //! `kelson history`: finds the versions and deletions of a key or a prefix, which `list` prints.
 
 use kelson::internal::backup::catalog::RestorePoint;
+use kelson::internal::bootstrap::revision_bump::is_likely_bump;
 use kelson::internal::state::{SharedBatch, View};
 use kelson::proto::Record;
 
@@ -168,7 +169,8 @@ impl ArchiveReader<'_> {
     fn add_view(&mut self, view: &View, first: i64, last: i64) -> Result<(), ExitError> {
         let next = self.last + 1;
         let first = first.max(next).max(view.compact_revision());
-        if self.first.is_some() && first > next {
+        // The revisions that a bump has skipped hold no versions.
+        if self.first.is_some() && first > next && !is_likely_bump(next, first) {
             warn(&format!("revisions {next} to {} are missing from the backup", first - 1));
             self.list.is_complete = false;
         }

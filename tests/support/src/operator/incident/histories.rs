@@ -4,6 +4,7 @@
 use rustix::process::Signal;
 
 use super::deployment::Deployment;
+use crate::operator::model::integer;
 use crate::operator::report::Result;
 
 impl Deployment<'_> {
@@ -43,7 +44,7 @@ impl Deployment<'_> {
         let mut volumes = Vec::new();
         for &at in restored {
             volumes.push(self.attach_new_disk(at)?);
-            self.snapshot("restore", &self.identity_flags(at))?;
+            self.snapshot("restore", &[&self.identity_flags(at)[..], &["--bump-revision=0".to_owned()]].concat())?;
         }
         let newest = is_majority_restored.then(|| std::mem::replace(&mut self.state, saved));
         if is_majority_restored {
@@ -67,6 +68,9 @@ impl Deployment<'_> {
         self.note(format!("give {} --force-new-cluster, and leave it there", self.hosts[forced].name));
         self.hosts[forced].flag = Some("--force-new-cluster");
         self.start(&[forced])?;
+        // The flag bumps the revision by an amount that the clock decides.
+        let response = self.request(&[forced], "kv/range", r#"{"key":"AA=="}"#, &[])?;
+        self.state.revision = integer(&response["header"]["revision"]).max(self.state.revision + 1);
         self.check_serving(&[forced])?;
         for (position, &at) in all.iter().enumerate().skip(1) {
             self.attach_new_disk(at)?;
