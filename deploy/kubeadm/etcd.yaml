@@ -1,6 +1,6 @@
 # etcd's static Pod of a kubeadm control plane, with kelson in it. On a node that etcd serves now, this keeps data and certificates:
 #   sed "s/NODE_NAME/$(hostname)/; s/NODE_IP/10.0.0.1/" deploy/kubeadm/etcd.yaml > /etc/kubernetes/manifests/etcd.yaml
-# The file replaces kubeadm's; KELSON_MIGRATE_FROM_ETCD lets the first start take over what etcd left in /var/lib/etcd.
+# The file replaces kubeadm's; KELSON_MIGRATE_FROM_ETCD_IF_PRESENT lets the first start take over what etcd left in /var/lib/etcd.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -41,7 +41,7 @@ spec:
         - --feature-gates=InitialCorruptCheck=true
         - --watch-progress-notify-interval=5s
       env:
-        - {name: KELSON_MIGRATE_FROM_ETCD, value: "true"}
+        - {name: KELSON_MIGRATE_FROM_ETCD_IF_PRESENT, value: "true"}
       # kubeadm's directories are root's. The CIS benchmark gives the data to the user etcd, which needs DAC_OVERRIDE.
       securityContext:
         runAsUser: 0

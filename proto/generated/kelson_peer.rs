@@ -423,6 +423,38 @@ pub struct ProbeResponse {
     pub history: u64,
     #[prost(fixed64, repeated, tag = "10")]
     pub cluster_tokens: ::prost::alloc::vec::Vec<u64>,
+    #[prost(fixed64, repeated, tag = "11")]
+    pub restores: ::prost::alloc::vec::Vec<u64>,
+    #[prost(message, optional, tag = "12")]
+    pub restore: ::core::option::Option<RestoreReport>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestoreReport {
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    #[prost(fixed64, tag = "2")]
+    pub member_list: u64,
+    #[prost(bool, tag = "3")]
+    pub is_spare: bool,
+    #[prost(message, optional, tag = "4")]
+    pub data: ::core::option::Option<Survivor>,
+    #[prost(string, tag = "5")]
+    pub unreadable: ::prost::alloc::string::String,
+    #[prost(string, tag = "6")]
+    pub failure: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Survivor {
+    #[prost(fixed64, tag = "1")]
+    pub history: u64,
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    #[prost(uint64, tag = "3")]
+    pub index: u64,
+    #[prost(int64, tag = "4")]
+    pub revision: i64,
+    #[prost(uint64, tag = "5")]
+    pub member_count: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct JoinRequest {

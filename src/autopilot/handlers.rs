@@ -17,8 +17,8 @@ use crate::raft::Node;
 use crate::raft::membership::Incoming;
 
 const NO_QUORUM: &str = "the cluster has no leader with a quorum, so nothing is changed; a majority of the voters must \
-    run with their data, so check that their volumes are mounted. If that data is lost, restart one intact member with \
-    --force-new-cluster, or restore a backup";
+    run with their data, so check that their volumes are mounted. If that data is lost, start every member with \
+    --restore-from=survivor, or restore a backup";
 const CHANGE_IN_PROGRESS: &str = "another membership change or a leader change is in progress";
 
 /// Responds to `Probe`.
@@ -43,6 +43,7 @@ pub fn handle_probe(node: &Node, request: &ProbeRequest) -> ProbeResponse {
         member_id: status.member_id,
         founders: settings.founders.clone(),
         spare: settings.spare,
+        restores: settings.restores.clone(),
         ..ProbeResponse::default()
     }
 }

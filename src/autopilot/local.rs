@@ -44,6 +44,8 @@ pub struct Settings {
     pub profile: Profile,
     /// The bootstrap record, which `Probe` returns.
     pub founders: Vec<u64>,
+    /// The IDs of the restore settings that have been used, which `Probe` returns too.
+    pub restores: Vec<u64>,
 }
 
 impl Settings {
@@ -71,6 +73,7 @@ impl Settings {
                 is_replacement: false,
             },
             founders,
+            restores: Vec::new(),
         }
     }
 

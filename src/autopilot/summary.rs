@@ -113,8 +113,8 @@ fn waiting_for(view: &View) -> Vec<String> {
     if view.failure_tolerance().is_none() && !missing.is_empty() {
         return vec![format!(
             "no quorum, so nothing is changed; a majority of the voters must run with their data. Missing: {}. Check \
-             that their volumes are mounted. If their data is lost, restart one intact member with \
-             --force-new-cluster, or restore a backup",
+             that their volumes are mounted. If their data is lost, start every member with \
+             --restore-from=survivor, or restore a backup",
             missing.join(", ")
         )];
     }

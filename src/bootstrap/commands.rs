@@ -8,7 +8,7 @@ use crate::config::Config;
 /// Gives a member that has lost its data a new ID.
 pub(super) const REPLACE_MEMBER: &str = "remove the member from its cluster (etcdctl member remove), add it again \
     (etcdctl member add), and start it with the --initial-cluster and --initial-cluster-state=existing that etcdctl \
-    prints. If that cluster has lost its quorum, first start one of its members with --force-new-cluster";
+    prints. If that cluster has lost its quorum, start all its members with --restore-from=survivor instead";
 
 /// Removes the file `name` of the data directory.
 pub(super) fn remove_file(config: &Config, name: &str) -> String {

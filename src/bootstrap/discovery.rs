@@ -6,32 +6,16 @@
 //! rest.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
-use hyper_util::rt::TokioIo;
-use pb::auth_client::AuthClient;
-use pb::kv_client::KvClient;
-use tonic::metadata::{Ascii, MetadataValue};
-use tonic::transport::{Channel, Endpoint};
-use tonic::{Request, Status};
-
-use crate::base::dns;
-use crate::base::host_lookup;
+use super::etcd_client::{self, EtcdClient};
+use crate::base::{dns, host_lookup};
 use crate::bootstrap::Error;
-use crate::config::endpoint::Target;
 use crate::config::{Config, Discovery, Url, ids};
-use crate::proto::etcdserverpb as pb;
-use crate::raft::transport::{self, Io};
-use crate::tls::Dialer;
 
+const FLAG_PREFIX: &str = "--discovery-";
 /// Key prefix under which the discovery service stores each cluster's size and members.
 const REGISTRY: &str = "/_etcd/registry";
-/// Initial retry delay for the discovery service. Doubles with each failure, up to
-/// `RETRY_DELAY_MAX`.
-const RETRY_DELAY: Duration = Duration::from_secs(2);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(256);
 /// Polling interval while waiting for the other members to register.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -115,7 +99,7 @@ async fn discover_by_service(config: &mut Config) -> Result<Members, String> {
     let registration = urls.iter().map(|url| format!("{}={url}", config.name)).collect::<Vec<_>>().join(",");
     let registry = format!("{REGISTRY}/{}", config.discovery.token);
     let (key, prefix) = (format!("{registry}/members/{id:x}"), format!("{registry}/members/"));
-    let service = DiscoveryClient::new(config)?;
+    let service = EtcdClient::new(config, FLAG_PREFIX)?;
     let size = service.get(&format!("{registry}/_config/size"), false).await;
     let size = size.first().ok_or("discovery: size key not found")?.1.trim().parse::<usize>().ok();
     let size = size.filter(|&size| size > 0).ok_or("discovery: size key is bad")?;
@@ -161,137 +145,7 @@ fn parse_registrations<'a>(values: impl Iterator<Item = &'a str>) -> Result<Memb
 /// # Errors
 /// [`Error::Discovery`] if one of them is invalid.
 pub fn check_settings(config: &Config) -> Result<(), Error> {
-    service_endpoints(config).map(drop).map_err(Error::Discovery)
-}
-
-/// An endpoint of the discovery service, with a dialer if it uses TLS.
-struct ServiceEndpoint {
-    url: Url,
-    dialer: Option<Arc<Dialer>>,
-}
-
-fn service_endpoints(config: &Config) -> Result<Vec<ServiceEndpoint>, String> {
-    let mut endpoints = Vec::new();
-    for text in &config.discovery.endpoints {
-        let target = Target::parse(text).map_err(|error| format!("--discovery-endpoints: {error}"))?;
-        let is_tls = target.tls.unwrap_or_else(|| config.discovery.implies_tls());
-        let dialer = is_tls.then(|| Dialer::for_cluster(config, "--discovery-").map(Arc::new)).transpose();
-        endpoints.push(ServiceEndpoint { url: target.url, dialer: dialer.map_err(|error| error.to_string())? });
-    }
-    Ok(endpoints)
-}
-
-/// A client of the discovery service.
-struct DiscoveryClient {
-    channels: Vec<Channel>,
-    user: Option<(String, String)>,
-    request_timeout: Duration,
-}
-
-impl DiscoveryClient {
-    fn new(config: &Config) -> Result<Self, String> {
-        let discovery = &config.discovery;
-        let channel = |ServiceEndpoint { url, dialer }| {
-            let connector = tower::service_fn(move |_: http::Uri| {
-                let (url, dialer) = (url.clone(), dialer.clone());
-                async move { dial(&url, dialer.as_deref()).await.map(TokioIo::new) }
-            });
-            Endpoint::from_static("http://discovery")
-                .connect_timeout(discovery.dial_timeout)
-                .http2_keep_alive_interval(discovery.keepalive_time)
-                .keep_alive_timeout(discovery.keepalive_timeout)
-                .connect_with_connector_lazy(connector)
-        };
-        let (user, password) = match discovery.user.split_once(':') {
-            Some((user, password)) if discovery.password.is_empty() => (user, password),
-            _ => (discovery.user.as_str(), discovery.password.as_str()),
-        };
-        Ok(Self {
-            channels: service_endpoints(config)?.into_iter().map(channel).collect(),
-            user: (!user.is_empty()).then(|| (user.to_owned(), password.to_owned())),
-            request_timeout: discovery.request_timeout,
-        })
-    }
-
-    /// Reads one key, or all keys with that prefix. Returns key-value pairs in creation order.
-    async fn get(&self, key: &str, is_prefix: bool) -> Vec<(String, String)> {
-        let mut range_end = key.as_bytes().to_vec();
-        if let Some(last) = range_end.last_mut() {
-            *last += 1;
-        }
-        let request = pb::RangeRequest {
-            key: key.to_owned().into(),
-            range_end: if is_prefix { range_end.into() } else { Vec::new().into() },
-            sort_order: pb::range_request::SortOrder::Ascend.into(),
-            sort_target: pb::range_request::SortTarget::Create.into(),
-            ..pb::RangeRequest::default()
-        };
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let response = self.call_with_retry(|mut client, token| {
-            let request = with_token(request.clone(), token);
-            async move { client.range(request).await.map(tonic::Response::into_inner) }
-        });
-        response.await.kvs.iter().map(|kv| (text(kv.key()), text(kv.value()))).collect()
-    }
-
-    async fn put(&self, key: &str, value: &str) {
-        let request =
-            pb::PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..pb::PutRequest::default() };
-        self.call_with_retry(|mut client, token| {
-            let request = with_token(request.clone(), token);
-            async move { client.put(request).await.map(tonic::Response::into_inner) }
-        })
-        .await;
-    }
-
-    /// Tries each endpoint in turn until a call succeeds. Like etcd, retries forever, because this
-    /// member may start before the discovery service.
-    async fn call_with_retry<T, F>(&self, call: impl Fn(KvClient<Channel>, Option<MetadataValue<Ascii>>) -> F) -> T
-    where
-        F: Future<Output = Result<T, Status>>,
-    {
-        let mut delay = RETRY_DELAY;
-        loop {
-            for channel in &self.channels {
-                let attempt = async {
-                    let token = self.authenticate(channel).await?;
-                    call(KvClient::new(channel.clone()), token).await
-                };
-                match tokio::time::timeout(self.request_timeout, attempt).await {
-                    Ok(Ok(response)) => return response,
-                    Ok(Err(status)) => tracing::warn!(error = status.message(), "discovery request failed"),
-                    Err(_) => tracing::warn!(after = ?self.request_timeout, "discovery request timed out"),
-                }
-            }
-            tracing::warn!(backoff = ?delay, "retry connecting to discovery service");
-            tokio::time::sleep(delay).await;
-            delay = RETRY_DELAY_MAX.min(delay * 2);
-        }
-    }
-
-    async fn authenticate(&self, channel: &Channel) -> Result<Option<MetadataValue<Ascii>>, Status> {
-        let Some((name, password)) = self.user.clone() else { return Ok(None) };
-        let response =
-            AuthClient::new(channel.clone()).authenticate(pb::AuthenticateRequest { name, password }).await?;
-        let token = response.into_inner().token.parse();
-        token.map(Some).map_err(|_| Status::internal("the auth token is not valid ASCII"))
-    }
-}
-
-fn with_token<T>(message: T, token: Option<MetadataValue<Ascii>>) -> Request<T> {
-    let mut request = Request::new(message);
-    if let Some(token) = token {
-        request.metadata_mut().insert("token", token);
-    }
-    request
-}
-
-async fn dial(url: &Url, dialer: Option<&Dialer>) -> io::Result<Box<dyn Io>> {
-    let stream = transport::connect(url).await?;
-    match dialer {
-        None => Ok(stream),
-        Some(dialer) => Ok(Box::new(dialer.connect(url.host(), stream).await.map_err(io::Error::other)?)),
-    }
+    etcd_client::endpoints(config, FLAG_PREFIX).map(drop).map_err(Error::Discovery)
 }
 
 #[cfg(test)]

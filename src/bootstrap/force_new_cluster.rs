@@ -22,6 +22,25 @@ use crate::raft::force_new_cluster;
 use crate::raft::guards::history;
 use crate::raft::transport::{Dial, fetch_members, first_response_timeout};
 use crate::state::{Command, ResponseMode, Store};
+use crate::storage::data_dir::DataDir;
+use crate::storage::fs::RealDisk;
+
+/// Removes `--force-new-cluster` from `config` if the data directory has used it, so that it changes
+/// nothing. Returns true if it did. The caller must then skip [`apply_if_requested`], which would take
+/// the flag for withdrawn and allow it again.
+pub fn drop_used_flag(config: &mut Config) -> bool {
+    let is_used =
+        config.force_new_cluster && config.data_dir.as_ref().is_some_and(|dir| DataDir::was_forced(&RealDisk, dir));
+    if is_used {
+        warn_ignored("it was already applied; start once without the flag before using it again");
+        config.force_new_cluster = false;
+    }
+    is_used
+}
+
+fn warn_ignored(reason: &str) {
+    tracing::warn!("--force-new-cluster has no effect: {reason}");
+}
 
 /// Applies `--force-new-cluster` if it is set. Returns `None` if the caller must reopen the
 /// storage. `random` identifies the new history.
@@ -44,10 +63,9 @@ pub async fn apply_if_requested(
         }
         return Ok(Some(storage));
     }
-    let warn_ignored = |reason: &str| tracing::warn!("--force-new-cluster has no effect: {reason}");
     if forced_by.is_some() {
-        warn_ignored("it was already applied; start once without the flag before using it again");
-        return Ok(Some(storage));
+        // The volume has appeared since `drop_used_flag` looked.
+        return Err(Error::Initial("the data directory has changed during this start: start again".to_owned()));
     }
     if storage.applied_state.log_id.is_none() && storage.recovered.last.is_none() {
         warn_ignored("there is no data yet");

@@ -15,24 +15,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::join_all;
 use http::{Request, StatusCode};
 use hyper::body::Incoming;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::identity::{initial_members, other_peer_urls, url_strings};
+use super::Error;
+use super::identity::{InitialMembers, ask_initial_members, initial_members, other_peer_urls};
+use super::objection::Objection;
 use super::startup_ports::{REQUEST_BYTES_MAX, StartupPorts, text_response};
-use super::{Error, commands};
 use crate::api::http::peer::etcd_caller;
 use crate::api::middleware::peer_stream::RequestStream;
 use crate::api::router::{Handler, ResponseFuture, format_remote_addr};
 use crate::base::tunable;
-use crate::config::{ClusterState, Config, Url};
+use crate::config::{Config, Url};
 use crate::proto::peer::{BarrierRequest, Envelope};
-use crate::raft::transport::{Dial, fetch_members, first_response_timeout};
+use crate::raft::transport::Dial;
 use crate::storage::data_dir::{self, LOST_MEMBER};
-use crate::storage::fs::{Disk, RealDisk};
+use crate::storage::fs::RealDisk;
 use crate::tls::Transports;
 
 /// Election timeouts for which a member listens before it bootstraps a cluster. A running cluster
@@ -45,80 +45,77 @@ pub(super) fn listen_time(config: &Config) -> Duration {
     Duration::from_millis(config.election_timeout_ms) * LISTEN_ELECTION_TIMEOUTS
 }
 
-/// Rejects a bootstrap in a directory whose earlier start has found former peers.
+/// Listens at the peer URLs of a member that is about to bootstrap a cluster, if a former peer could
+/// reach it. The ports are free again afterwards.
 ///
 /// # Errors
-/// [`Error::Initial`] in that case, or an I/O error.
-pub fn reject_lost_member(config: &Config, disk: &dyn Disk) -> Result<(), Error> {
-    // A member that joins or heals is the remedy, and `self_heal` reads the file itself.
-    let is_applicant = config.autopilot().self_heal || config.autopilot().spare;
-    let bootstraps = config.initial_cluster_state == ClusterState::New && !is_applicant;
-    let Some(dir) = config.data_dir.as_ref().filter(|_| bootstraps) else { return Ok(()) };
-    match data_dir::read_evidence(disk, &dir.join(LOST_MEMBER))? {
-        Some(evidence) => Err(refusal(config, &evidence)),
-        None => Ok(()),
-    }
+/// Fails if a port cannot be bound.
+pub async fn listen_before_bootstrap(
+    config: &Arc<Config>,
+    transports: &Transports,
+    dial: &Arc<dyn Dial>,
+) -> Result<InitialMembers, Error> {
+    let Some(evidence) = listen(config, transports).await? else { return Ok(InitialMembers::KnowNothing) };
+    // The other initial members may have bootstrapped this cluster meanwhile, and added the caller.
+    Ok(match ask_initial_members(config, dial).await {
+        InitialMembers::KnowNothing => InitialMembers::Object(Objection::FormerPeer(record(config, evidence))),
+        found => found,
+    })
 }
 
-/// Listens at the peer URLs of a member without data, if it is about to bootstrap a cluster and a
-/// former peer could reach it. The ports are free again afterwards.
+/// Like [`listen_before_bootstrap`], for a directory that was restored as a single member. An installer
+/// may restore a member that has only lost its disk.
 ///
 /// # Errors
-/// [`Error::Initial`] if a former peer calls, or an error of the listeners.
-pub async fn listen(config: &Arc<Config>, transports: &Transports, dial: &Arc<dyn Dial>) -> Result<(), Error> {
-    let Some(dir) = config.data_dir.as_ref().filter(|_| must_listen(config)) else { return Ok(()) };
+/// Fails on an I/O error, or if a port cannot be bound.
+pub async fn listen_after_restore(config: &Arc<Config>, transports: &Transports) -> Result<Option<Objection>, Error> {
+    let Some(dir) = &config.data_dir else { return Ok(None) };
+    let evidence = match data_dir::read_evidence(&RealDisk, &dir.join(LOST_MEMBER))? {
+        Some(evidence) => Some(evidence),
+        None => listen(config, transports).await?.map(|evidence| record(config, evidence)),
+    };
+    Ok(evidence.map(Objection::RestoredBesideCluster))
+}
+
+/// Returns a description of the first call of a former peer, if there is one in time.
+async fn listen(config: &Arc<Config>, transports: &Transports) -> Result<Option<String>, Error> {
+    if !can_be_reached(config) {
+        return Ok(None);
+    }
     let (calls, mut first_call) = mpsc::channel(1);
     let mut ports = StartupPorts::new(config, transports);
     ports.listen_for_peers(Arc::new(PeerPort { config: config.clone(), calls }))?;
     tracing::info!(duration = ?listen_time(config), "{LISTENING}");
     let call = tokio::time::timeout(listen_time(config), first_call.recv()).await;
     ports.close().await?;
-    let Ok(Some(evidence)) = call else { return Ok(()) };
-    if has_been_bootstrapped(config, dial).await {
-        // The other initial members have bootstrapped this cluster, and added the caller.
-        return Ok(());
-    }
-    if let Err(error) = data_dir::mark_lost_member(&RealDisk, dir, &evidence) {
-        tracing::error!(%error, "cannot record the refusal; stop restarting this member until it can join");
-    }
-    Err(refusal(config, &evidence))
+    Ok(call.ok().flatten())
 }
 
-/// Returns true if a member without data bootstraps a cluster at an address that peers can have
-/// known. A port that the system picks differs from start to start. A loopback listener without a
-/// configured peer URL is what trials and tests use, so it is left to the guard for later calls.
-fn must_listen(config: &Config) -> bool {
+/// Stores `evidence` for later starts, and returns it.
+fn record(config: &Config, evidence: String) -> String {
+    if let Some(Err(error)) = config.data_dir.as_ref().map(|dir| data_dir::mark_lost_member(&RealDisk, dir, &evidence))
+    {
+        tracing::error!(%error, "cannot record the refusal; stop restarting this member until it can join");
+    }
+    evidence
+}
+
+/// Returns true if the member has an address that peers can have known. A port that the system picks
+/// differs from start to start. A loopback listener without a configured peer URL is what trials and
+/// tests use, so it is left to the guard for later calls.
+pub(super) fn can_be_reached(config: &Config) -> bool {
     let has_own_url = config.initial_advertise_peer_urls != Config::default().initial_advertise_peer_urls
         || ["initial-advertise-peer-urls", "initial-cluster"].iter().any(|flag| config.settings.contains_key(flag));
     let is_reachable = |url: &Url| url.port() != Some(0) && (has_own_url || url.is_exposed());
-    config.initial_cluster_state == ClusterState::New
-        && config.listen_peer_urls.iter().any(is_reachable)
-        && !tunable::skips_listening()
-}
-
-/// Returns true if another initial member has a history of the cluster that the flags describe.
-async fn has_been_bootstrapped(config: &Config, dial: &Arc<dyn Dial>) -> bool {
-    let timeout = first_response_timeout(&**dial);
-    let requests = other_peer_urls(config).map(|urls| fetch_members(dial.clone(), url_strings(urls), false, timeout));
-    let mut lists = join_all(requests).await.into_iter().flatten();
-    lists.any(|list| list.cluster_id == config.cluster_id() && list.lineage.is_some_and(|lineage| lineage.id != 0))
-}
-
-fn refusal(config: &Config, evidence: &str) -> Error {
-    Error::Initial(format!(
-        "refusing to bootstrap an empty cluster, because a running cluster has a member at this address ({evidence}). \
-         Check --data-dir and its mount. If that member's data is lost, {}. To create a new cluster instead, stop \
-         the members of that one for good, and run {}",
-        commands::REPLACE_MEMBER,
-        commands::remove_file(config, LOST_MEMBER)
-    ))
+    config.listen_peer_urls.iter().any(is_reachable) && !tunable::skips_listening()
 }
 
 /// Returns true if a call with `envelope` shows that the member of `config` had a cluster.
 fn is_former_peer(config: &Config, envelope: &Envelope) -> bool {
     // The initial members call each other while they bootstrap. The handshake stops a member that
     // has served with them before (`raft::guards::history`).
-    let is_initial_member = initial_members(config).contains_key(&envelope.from);
+    let is_initial_member =
+        initial_members(config).contains_key(&envelope.from) && envelope.cluster_id == config.cluster_id();
     // As in etcd, a full member list with a new token replaces a cluster at the same addresses. The
     // flags of a lone member may instead be left over from before a restore or a change of address.
     let is_replaced = other_peer_urls(config).next().is_some()
@@ -200,6 +197,7 @@ mod tests {
                 ("this member was replaced once", Envelope { to: 1, ..later }, true),
                 ("another token", Envelope { cluster_id: 1, to: 1, ..later }, !has_peers),
                 ("an initial member", Envelope { from: initial, ..later }, false),
+                ("a restore that kept its ID", Envelope { cluster_id: 1, from: initial, ..later }, true),
                 ("a newcomer with wrong flags", Envelope { cluster_id: 1, is_bootstrapping: true, ..later }, false),
             ] {
                 assert_eq!(is_former_peer(&config, &envelope), expected, "{case}, has_peers: {has_peers}");
@@ -221,17 +219,15 @@ mod tests {
             ("after etcdctl member update", "http://0.0.0.0:2380", DEFAULT, true),
             ("a Unix socket", "unix://a:2380", "unix://a:2380", true),
         ] {
-            let mut config = Config {
+            let config = Config {
                 listen_peer_urls: Url::parse_list(listen).unwrap(),
                 initial_advertise_peer_urls: Url::parse_list(advertise).unwrap(),
                 ..Config::default()
             };
-            assert_eq!(must_listen(&config), expected, "{case}");
-            config.initial_cluster_state = ClusterState::Existing;
-            assert!(!must_listen(&config), "{case}, joining");
+            assert_eq!(can_be_reached(&config), expected, "{case}");
         }
         let mut config = Config::default();
         config.settings.insert("initial-cluster", format!("default={DEFAULT}"));
-        assert!(must_listen(&config), "the default URL, named in a cluster's flags");
+        assert!(can_be_reached(&config), "the default URL, named in a cluster's flags");
     }
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::etcd_peers;
+use super::objection::Objection;
 use super::recover::MemberStorage;
 use crate::bootstrap::Error;
 use crate::config::{ClusterState, Config, Url, ids};
@@ -131,7 +132,12 @@ pub async fn resolve(
 /// [`Error::Recovery`] if the member cannot join or was already bootstrapped.
 pub async fn first_identity(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity, Error> {
     match config.initial_cluster_state {
-        ClusterState::New => bootstrap_new(config, dial).await,
+        ClusterState::New => match ask_initial_members(config, dial).await {
+            InitialMembers::Object(objection) => Err(objection.to_error(config)),
+            InitialMembers::KnowNothing | InitialMembers::AwaitMember => {
+                Ok(Identity::new(config.member_id(), config.cluster_id()))
+            }
+        },
         ClusterState::Existing => join_existing(config, dial).await,
     }
 }
@@ -146,42 +152,53 @@ pub fn initial_members(config: &Config) -> BTreeMap<u64, MemberInfo> {
     members.collect()
 }
 
-/// Returns the identity of a member of a new cluster. Fails if a peer reports that the member has
-/// already started: it has then lost its data and could vote twice in one term. Also fails if the
-/// member has been added again, because the cluster no longer accepts its initial ID.
-async fn bootstrap_new(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity, Error> {
-    let identity = Identity::new(config.member_id(), config.cluster_id());
+/// The knowledge that the other members in `--initial-cluster` have of a member without data.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum InitialMembers {
+    /// None of them responds from a cluster that has been bootstrapped.
+    KnowNothing,
+    /// They have bootstrapped the cluster, and this member has yet to start.
+    AwaitMember,
+    /// This member must not take its initial ID.
+    Object(Objection),
+}
+
+/// Asks the other initial members about this one. If it has started before, it has lost its data and
+/// could vote twice in one term. If it has been added again, the cluster no longer accepts its initial ID.
+pub async fn ask_initial_members(config: &Config, dial: &Arc<dyn Dial>) -> InitialMembers {
+    let member_id = config.member_id();
     let own_urls: BTreeSet<String> = url_strings(&config.initial_advertise_peer_urls).into_iter().collect();
     let deadline = first_response_timeout(&**dial);
     let requests = other_peer_urls(config).map(|urls| fetch_members(dial.clone(), url_strings(urls), false, deadline));
+    let mut found = InitialMembers::KnowNothing;
     for response in futures_util::future::join_all(requests).await.into_iter().flatten() {
-        let is_known = |member: &pb::Member| member.id == identity.member_id && !member.name.is_empty();
-        if response.cluster_id == identity.cluster_id && response.members.iter().any(is_known) {
-            return Err(Error::Recovery(format!(
-                "member {:x} has already been bootstrapped: its cluster is running, but its data is missing. \
-                 Check --data-dir. If the data is lost, remove the member (etcdctl member remove {:x}), add it \
-                 again and start it with --initial-cluster-state=existing",
-                identity.member_id, identity.member_id
-            )));
+        // A restore can keep an earlier cluster ID, so the member ID alone counts.
+        if response.members.iter().any(|member| member.id == member_id && !member.name.is_empty()) {
+            return InitialMembers::Object(Objection::HasServed(member_id));
         }
-        if response.cluster_id == identity.cluster_id
-            && let JoinStatus::Added(id) = join_status(&response, &own_urls)
-            && id != identity.member_id
+        if response.cluster_id != config.cluster_id() {
+            continue;
+        }
+        if let JoinStatus::Added(id) = join_status(&response, &own_urls)
+            && id != member_id
         {
-            return Err(Error::Recovery(format!(
-                "member {id:x} has been added to a running cluster with this member's peer URLs: start it with \
-                 --initial-cluster-state=existing"
-            )));
+            return InitialMembers::Object(Objection::WasAdded(id));
+        }
+        if response.lineage.is_some_and(|lineage| lineage.id != 0) {
+            found = InitialMembers::AwaitMember;
         }
     }
-    Ok(identity)
+    found
 }
 
 /// Fetches the IDs that an existing cluster assigned to this member.
 ///
 /// The leader must confirm the member list. A lagging peer may still list the ID that this member
 /// had before it was removed, and the cluster no longer accepts that ID.
-async fn join_existing(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity, Error> {
+///
+/// # Errors
+/// [`Error::Recovery`] if no cluster has added this member.
+pub async fn join_existing(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity, Error> {
     let own_urls: BTreeSet<String> = url_strings(&config.initial_advertise_peer_urls).into_iter().collect();
     // The member may have been added under other URLs than it advertises.
     let initial_urls: BTreeSet<String> =
@@ -241,21 +258,19 @@ async fn join_existing(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity
     Err(cannot_join(&reason))
 }
 
-/// Checks that a member without data has a peer to ask, if it must join a cluster.
+/// Checks that a member that must join a cluster has a peer to ask.
 ///
 /// # Errors
 /// [`Error::Recovery`] if it has none.
 pub fn check_can_join(config: &Config) -> Result<(), Error> {
-    let is_applicant = config.autopilot().self_heal || config.autopilot().spare;
-    let must_join = config.initial_cluster_state == ClusterState::Existing && !is_applicant;
-    if must_join && other_peer_urls(config).next().is_none() { Err(cannot_join(NO_PEERS)) } else { Ok(()) }
+    other_peer_urls(config).next().map(drop).ok_or_else(|| cannot_join(NO_PEERS))
 }
 
 fn cannot_join(reason: &str) -> Error {
     Error::Recovery(format!(
         "the member has no data, and --initial-cluster-state=existing cannot join: {reason}. Check --data-dir. To \
          join a cluster, first add this member (etcdctl member add) with its --initial-advertise-peer-urls, and \
-         list it and the running members in --initial-cluster. To restore a backup, run `kelson snapshot restore`. \
+         list it and the running members in --initial-cluster. To restore a backup, use --restore-from. \
          To create an empty cluster, use --initial-cluster-state=new"
     ))
 }

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use super::restore::{
     Error, InitialState, Restored, SnapshotHeader, Source, fill_directory, incomplete, save_identity, write_wal,
 };
-use super::revision_bump;
 use crate::config::Config;
 use crate::persist::applied_state::LoadedState;
 use crate::persist::flush::{flush, flush_and_collect};
@@ -28,15 +27,14 @@ use crate::storage::fs::{Disk, RealDisk, SimDisk};
 /// Creates `config.data_dir` from the state that `replay` builds in the given data files. Blocks
 /// until everything is durable. Discards an earlier attempt that was interrupted during its replay.
 ///
-/// `replay` also returns the highest revision in the backups, which the default bump exceeds.
+/// `replay` also returns the number to add to the revision (see `revision_bump`).
 ///
 /// # Errors
 /// See [`Error`]. The message of `replay` is returned as [`Error::Config`].
 pub fn restore(
     config: &Config,
-    bump_revision: Option<u64>,
     is_replica: bool,
-    replay: impl FnOnce(&Arc<DataFiles>) -> Result<(LoadedState, i64), String>,
+    replay: impl FnOnce(&Arc<DataFiles>) -> Result<(LoadedState, u64), String>,
 ) -> Result<Restored, Error> {
     // A mistake in the flags must not cost a whole replay.
     super::restore::membership(config, log_id(1, 1))?;
@@ -50,9 +48,7 @@ pub fn restore(
         let cannot_write = |error: io::Error| Error::Config(format!("cannot write in {}: {error}", root.display()));
         let dir = dir.unlock(&config.encryption)?;
         let snapshots = Snapshots::for_replacement(&dir, config.compresses_encrypted()).map_err(cannot_write)?;
-        let (replayed, known) = replay(snapshots.dir()).map_err(Error::Config)?;
-        let bump =
-            bump_revision.unwrap_or_else(|| revision_bump::default_amount(config, replayed.store.revision(), known));
+        let (replayed, bump) = replay(snapshots.dir()).map_err(Error::Config)?;
         let initial = InitialState::new(config, header_of(&replayed, &source)?, &source, bump, is_replica)?;
         let keys = commit(replayed.store, &initial, &snapshots).map_err(cannot_write)?;
         save_identity(&dir, config)?;

@@ -10,8 +10,10 @@ use crate::config::Config;
 
 /// The least distance from the highest known revision: a week at 1,500 writes per second.
 const MARGIN: i64 = 1_000_000_000;
-/// 2026-01-01. A clock that shows an earlier time has not been set.
-const PLAUSIBLE_UNIX_MICROS_MIN: i64 = 1_767_225_600_000_000;
+/// 2026-01-01, at which the revision that follows the clock is 0.
+const EPOCH_UNIX_MICROS: i64 = 1_767_225_600_000_000;
+/// That revision grows by 100,000 per second.
+const MICROS_PER_REVISION: i64 = 10;
 
 /// Returns the new revision if several members choose it separately and must agree. `known` is the
 /// highest revision of the source and its backups. The result is rounded up, so that it rarely
@@ -20,10 +22,9 @@ pub fn for_each_member(known: i64) -> i64 {
     (known / MARGIN).saturating_add(2).saturating_mul(MARGIN)
 }
 
-/// Returns the new revision if one process chooses it for the whole cluster: the microseconds since
-/// the Unix epoch. No cluster sustains a million writes per second, so that also exceeds the
-/// revisions of earlier restores that have left no trace. It stays below 2^53, the limit of integers
-/// in JSON parsers, until the year 2255.
+/// Returns the new revision if one process chooses it for the whole cluster. It follows the clock, at
+/// a rate that no cluster sustains, so it also exceeds the revisions of earlier restores that have left
+/// no trace. It has at most 14 digits until 2057, which is all that Lua's clients print of a number.
 pub fn for_cluster(known: i64, clock: &Clock) -> i64 {
     choose_by_time(known, i64::try_from(clock.unix_time().as_micros()).unwrap_or(0))
 }
@@ -35,21 +36,24 @@ pub fn is_likely_bump(from: i64, to: i64) -> bool {
 
 /// Returns the number of revisions by which the member of `config` advances a state at `revision`,
 /// unless the operator gives one. `known` may be a higher revision from the backups.
-pub(crate) fn default_amount(config: &Config, revision: i64, known: i64) -> u64 {
+pub fn default_amount(config: &Config, revision: i64, known: i64) -> u64 {
     let known = known.max(revision);
     let is_alone = config.initial_cluster.len() <= 1;
     if is_alone { for_cluster(known, &Clock::system()) } else { for_each_member(known) }.abs_diff(revision)
 }
 
 fn choose_by_time(known: i64, unix_micros: i64) -> i64 {
-    if unix_micros > known.max(PLAUSIBLE_UNIX_MICROS_MIN) { unix_micros } else { for_each_member(known) }
+    let by_clock = (unix_micros - EPOCH_UNIX_MICROS) / MICROS_PER_REVISION;
+    // A clock that is this close to the epoch has not been set.
+    if by_clock > known.max(for_each_member(0)) { by_clock } else { for_each_member(known) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const NOW: i64 = 1_800_000_000_000_000;
+    const NOW: i64 = EPOCH_UNIX_MICROS + 30_000_000_000_000;
+    const BY_CLOCK: i64 = 3_000_000_000_000;
 
     #[test]
     fn separate_restores_agree_while_the_backups_grow() {
@@ -61,10 +65,10 @@ mod tests {
     #[test]
     fn clock_decides_only_if_it_is_set_and_ahead() {
         for (case, known, unix_micros, expected) in [
-            ("a first restore", 22, NOW, NOW),
-            ("a second restore, a second later", NOW + 22, NOW + 1_000_000, NOW + 1_000_000),
+            ("a first restore", 22, NOW, BY_CLOCK),
+            ("a second restore, a second later", BY_CLOCK + 22, NOW + 1_000_000, BY_CLOCK + 100_000),
             ("a clock that starts at 1970", 22, 60_000_000, 2 * MARGIN),
-            ("a clock that is behind an earlier restore", NOW + 22, NOW - 5, NOW + 2 * MARGIN),
+            ("a clock that is behind an earlier restore", BY_CLOCK + 22, NOW - 5, BY_CLOCK + 2 * MARGIN),
         ] {
             assert_eq!(choose_by_time(known, unix_micros), expected, "{case}");
         }

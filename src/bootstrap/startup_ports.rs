@@ -1,22 +1,28 @@
-//! Temporary listeners of a member that has not started Raft. Used by `former_peers`, `resync` and
-//! `self_heal`.
+//! Temporary listeners of a member that has not started Raft. Used by `cluster_restore`,
+//! `former_peers`, `resync` and `self_heal`.
 
+use std::future::{pending, ready};
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
-use http::{HeaderValue, Response, StatusCode, header};
+use http::{HeaderValue, Request, Response, StatusCode, header};
+use hyper::body::Incoming;
 use tokio::runtime::Handle;
 use tokio::sync::watch as channel;
 use tokio::task::JoinSet;
+use tonic::Status;
 use tonic::body::Body;
 
 use crate::api::grpc::limits::request_budget::RequestBudget;
 use crate::api::grpc::limits::response_budget::ResponseBudget;
-use crate::api::router::Handler;
+use crate::api::router::{Handler, ResponseFuture};
 use crate::base::clock::Clock;
 use crate::bootstrap::Error;
 use crate::config::tls::Side;
 use crate::config::{Address, Config, Url};
+use crate::diagnosis::cluster::WAITING;
 use crate::net::conn_limit::ConnLimits;
 use crate::net::io_threads::IoThreads;
 use crate::net::{listener, socket};
@@ -28,6 +34,53 @@ const STREAMS_MAX: u32 = 64;
 pub(super) const REQUEST_BYTES_MAX: usize = 256 << 10;
 /// Maximum total size of unread responses.
 const UNREAD_BYTES_MAX: usize = 1 << 20;
+/// Time for which the client ports stay closed. Clients skip a closed port, so an ordinary repair
+/// fails none of their requests.
+const CLIENT_PORTS_DELAY: Duration = Duration::from_secs(5);
+
+/// Returns what a member is waiting for.
+pub(super) type Needs = Arc<dyn Fn() -> String + Send + Sync>;
+
+/// Serves `peer_port` while `work` runs, and releases all ports afterwards. The client ports pass
+/// liveness probes, and give every other request the reason for the wait.
+pub(super) async fn serve_while_waiting<T>(
+    config: &Config,
+    transports: &Transports,
+    peer_port: Arc<dyn Handler>,
+    needs: Needs,
+    work: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    let mut ports = StartupPorts::new(config, transports);
+    ports.listen_for_peers(peer_port)?;
+    let serve_clients = async {
+        tokio::time::sleep(CLIENT_PORTS_DELAY).await;
+        match ports.listen_for_clients(Arc::new(ClientPort(needs))) {
+            Ok(()) => pending::<Error>().await,
+            Err(error) => error,
+        }
+    };
+    let result = tokio::select! {
+        result = work => result,
+        error = serve_clients => Err(error),
+    };
+    ports.close().await.and(result)
+}
+
+struct ClientPort(Needs);
+
+impl Handler for ClientPort {
+    fn call(&self, request: Request<Incoming>, _: Option<SocketAddr>) -> ResponseFuture {
+        let reason = format!("{WAITING}: {}", (self.0)());
+        let content_type = request.headers().get(header::CONTENT_TYPE);
+        Box::pin(ready(if content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")) {
+            Status::unavailable(reason).into_http()
+        } else if request.uri().path() == "/livez" {
+            text_response(StatusCode::OK, "ok")
+        } else {
+            text_response(StatusCode::SERVICE_UNAVAILABLE, &reason)
+        }))
+    }
+}
 
 /// A set of listeners that close together.
 pub(super) struct StartupPorts<'a> {

@@ -116,6 +116,8 @@ impl Config {
             characters::check_path("--config-file", path).map_err(Error::Invalid)?;
             let ignored = std::mem::replace(&mut builder, file::read(Path::new(&path)).map_err(Error::Invalid)?);
             protections::check_ignored_flags(&mut builder, &ignored);
+            let named_dir = ignored.config.data_dir.clone().filter(|_| ignored.is_given("data-dir"));
+            builder.config.startup_mut().ignored_data_dirs.extend(named_dir);
             let has_variables = env.iter().any(|(name, value)| name != CONFIG_FILE_VARIABLE && !value.is_empty());
             if has_variables || !ignored.given().is_empty() || !deferred.is_empty() {
                 builder.warn(format!("flags and environment are ignored, because the file {path} is given"));
@@ -133,6 +135,10 @@ impl Config {
             set_from_env(&mut builder, &env)?;
             protections::check_empty_flags(&mut builder, &last_values);
         }
+        // This covers a misspelt variable, and the right one beside a file.
+        let named_dirs = env.iter().filter(|(name, value)| name.contains("DATA") && !value.is_empty());
+        let named_dirs = named_dirs.map(|(_, value)| value.into());
+        builder.config.startup_mut().ignored_data_dirs.extend(named_dirs);
         legacy::apply(&mut builder).map_err(Error::Invalid)?;
         variables::check(&mut builder, raw_env, config_file.is_some());
         protections::check_dependents(&mut builder);

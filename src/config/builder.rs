@@ -529,6 +529,10 @@ impl ConfigBuilder {
         }
         self.check_log_rotation()?;
         self.check_backup()?;
+        self.config.check_restore()?;
+        let used_dirs = [self.config.data_dir.clone(), self.config.wal_dir.clone()];
+        self.config.startup_mut().ignored_data_dirs.retain(|dir| used_dirs.iter().flatten().all(|used| used != dir));
+        self.config.migrate_from_etcd |= self.config.startup().is_import_optional;
         self.check_tracing()?;
         // As in etcd, 0 selects the default for each of the following settings.
         let (config, defaults) = (&mut self.config, Config::default());

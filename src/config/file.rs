@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::builder::ConfigBuilder;
 use super::flag::{Flag, Kind};
@@ -125,7 +125,19 @@ fn parse(text: &str) -> Result<ConfigBuilder, String> {
         check_ignored_key(&mut builder, key, node);
     }
     check_lost_keys(&mut builder, &document);
+    builder.config.startup_mut().ignored_data_dirs = possible_data_dirs(&document);
     Ok(builder)
+}
+
+/// Returns the values that may be meant as the data directory, under a misspelt or misplaced key.
+fn possible_data_dirs(document: &yaml::Document<'_>) -> Vec<PathBuf> {
+    let is_candidate = |key: String| match flags::find(&key) {
+        Some(flag) => flag.name == "data-dir",
+        None => key.contains("data") || key.contains("dir"),
+    };
+    let pairs = document.pairs.iter();
+    let pairs = pairs.filter(|[key, _]| item_text(key).is_some_and(|key| is_candidate(fold_case(&excerpt(key)))));
+    pairs.filter_map(|[_, value]| item_text(value)).take(UNKNOWN_KEYS_MAX).map(PathBuf::from).collect()
 }
 
 /// Reports kelson's own keys that have a value somewhere in the file, and yet set nothing.

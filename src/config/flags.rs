@@ -709,8 +709,9 @@ const UNSAFE: &[Flag] = &[
         "force-new-cluster",
         "false",
         Kind::Bool(|b| &mut b.config.force_new_cluster),
-        "Start a new single-member cluster from the existing data. Rejected while another member is running. Once \
-         applied, the flag has no effect until the member has been started without it.",
+        "Start a new single-member cluster from the existing data, at a bumped revision. Rejected while another \
+         member is running. Once applied, the flag has no effect until the member has been started without \
+         it.",
     ),
     Flag::new(
         "unsafe-no-fsync",
@@ -726,8 +727,72 @@ const EXTENSIONS: &[Flag] = &[
         "false",
         Kind::Bool(|b| &mut b.config.migrate_from_etcd),
         "If the data directory belongs to an etcd member, import its data and continue as that member. etcd's \
-         files are kept, and the flag can stay set. Not needed for a directory created by etcdutl snapshot \
-         restore.",
+         files are kept, and the flag can stay set. A member with this flag never creates an empty cluster. Not \
+         needed for a directory created by etcdutl snapshot restore.",
+    ),
+    Flag::extension(
+        "migrate-from-etcd-if-present",
+        "false",
+        Kind::Bool(|b| &mut b.config.startup_mut().is_import_optional),
+        "Like --migrate-from-etcd, but a member that finds nothing to import may create a new cluster.",
+    ),
+    Flag::extension(
+        "restore-from",
+        "",
+        Kind::Text(|b| &mut b.config.startup_mut().restore_from),
+        "Restore the cluster once, from a backup location, a snapshot file, the client URLs of a running etcd, or \
+         `survivor`, the member with the newest data. It begins when every member in --initial-cluster has been \
+         started with the same settings. Old data is moved aside. The flag can stay set.",
+    ),
+    Flag::extension(
+        "restore-at",
+        "",
+        Kind::Text(|b| &mut b.config.startup_mut().restore_at),
+        "The revision or time to restore, which discards all later writes. Without it, the members stop if one of \
+         them or their backups may have later writes than the source.",
+    ),
+    Flag::extension(
+        "restore-id",
+        "",
+        Kind::Text(|b| &mut b.config.startup_mut().restore_id),
+        "A label for the restore, such as today's date. A second restore from the same source needs a new one.",
+    ),
+    Flag::extension(
+        "restore-replica",
+        "false",
+        Kind::Bool(|b| &mut b.config.startup_mut().restore_replica),
+        "Restore as the target of kelson migrate --to: keep the revision, reject other writes, and let no lease \
+         expire.",
+    ),
+    Flag::extension(
+        "restore-cacert",
+        "",
+        Kind::Path(|b| &mut b.config.startup_mut().restore_client.ca_file),
+        "CA certificates for verifying the etcd in --restore-from.",
+    ),
+    Flag::extension(
+        "restore-cert",
+        "",
+        Kind::Path(|b| &mut b.config.startup_mut().restore_client.cert_file),
+        "Client certificate to present to the etcd in --restore-from.",
+    ),
+    Flag::extension(
+        "restore-key",
+        "",
+        Kind::Path(|b| &mut b.config.startup_mut().restore_client.key_file),
+        "Private key for --restore-cert.",
+    ),
+    Flag::extension(
+        "restore-user",
+        "",
+        Kind::Text(|b| &mut b.config.startup_mut().restore_client.user),
+        "NAME:PASSWORD of a user with the root role in the etcd in --restore-from.",
+    ),
+    Flag::extension(
+        "restore-when-empty",
+        "false",
+        Kind::Bool(|b| &mut b.config.startup_mut().restore_when_empty),
+        "Whenever this single member has no data, restore the newest backup in its own backup location.",
     ),
     Flag::extension(
         "resync-from-peers",

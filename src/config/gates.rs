@@ -97,6 +97,8 @@ pub struct FeatureGates {
     pub(super) unsafe_settings: Vec<String>,
     /// `--backup-compress-snapshots`, stored here for the same reason.
     pub(crate) compresses_base_backups: bool,
+    /// The settings for restores and imports, stored here for the same reason.
+    pub(super) startup: super::Startup,
 }
 
 impl Default for FeatureGates {
@@ -107,6 +109,7 @@ impl Default for FeatureGates {
             compresses_encrypted: false,
             unsafe_settings: Vec::new(),
             compresses_base_backups: false,
+            startup: super::Startup::default(),
         }
     }
 }

@@ -28,6 +28,7 @@ mod list;
 mod log;
 #[doc(hidden)]
 pub mod mistakes;
+pub(crate) mod startup;
 #[doc(hidden)]
 pub mod suggest;
 #[doc(hidden)]
@@ -50,6 +51,7 @@ pub use autopilot::{Autopilot, DEFAULT_REPLACE_DEAD_AFTER};
 pub use crate::internal::logging;
 pub use gates::FeatureGates;
 pub use log::{Log, LogFormat, LogLevel, LogOutput, Recent, Rotation};
+pub use startup::Startup;
 pub use tls::{TlsConfig, TlsVersion};
 pub use url::{Address, Scheme, Url};
 
@@ -70,7 +72,7 @@ pub const ETCD_CLUSTER_VERSION: &str = "3.7.0";
 
 /// Returns true if the value of the flag `name` must be redacted.
 pub fn is_secret(name: &str) -> bool {
-    name.contains("password") || name == "discovery-user"
+    name.contains("password") || ["discovery-user", "restore-user"].contains(&name)
 }
 
 /// Returns the command line with secret values redacted, for logs and diagnostics.

@@ -11,9 +11,12 @@ use rustix::fs::{Access, access};
 use rustix::process::geteuid;
 
 use super::{Error, Server, listeners, preflight};
+use crate::api::grpc::authn::token::Tokens;
+use crate::backup;
 use crate::base::clock::Clock;
 use crate::base::os;
-use crate::bootstrap::{self, etcd_import, identity, recover};
+use crate::bootstrap::plan::{self, Plan};
+use crate::bootstrap::{self, etcd_import, force_new_cluster, identity, recover};
 use crate::config::tls::Side;
 use crate::config::{Address, Config, LogOutput};
 use crate::logging;
@@ -37,15 +40,18 @@ impl Server {
         let clock = Clock::system();
         check_directories(&config)?;
         check_logs(&config)?;
-        let needs_import = match etcd_import::needs_import(&config) {
-            Err(error) if peers_may_repair(&config, &error) => false,
-            needs_import => needs_import?,
-        };
-        let checked = preflight::check(&mut config, needs_import, &clock)?;
-        if needs_import {
-            etcd_import::check_settings(&config)?;
-        } else if !checked.is_first_start {
-            check_member(&config)?;
+        force_new_cluster::drop_used_flag(&mut config);
+        let mut findings = preflight::examine(&mut config, Ok(()))?;
+        listeners::addresses(&config)?;
+        backup::configured_store(&config).map_err(Error::Backup)?;
+        Tokens::open(&config, clock.clone())?;
+        match plan::decide(&findings.evidence) {
+            Plan::Import => etcd_import::check_settings(&config)?,
+            Plan::Serve => check_member(&config)?,
+            Plan::Repair(_) | Plan::Rejoin(_) if identity::other_peer_urls(&config).next().is_none() => {
+                return Err(findings.take_damage().into());
+            }
+            _ => {}
         }
         check_kms_socket(&config)?;
         check_listeners(&config)?;
@@ -66,9 +72,7 @@ fn check_member(config: &Config) -> Result<(), bootstrap::Error> {
 }
 
 fn peers_may_repair(config: &Config, error: &bootstrap::Error) -> bool {
-    // A member fetches a lost state without any flag.
-    let is_allowed = matches!(error, bootstrap::Error::StateLost { .. }) || preflight::is_repairable(config, error);
-    is_allowed && identity::other_peer_urls(config).next().is_some()
+    preflight::is_repairable(config, error) && identity::other_peer_urls(config).next().is_some()
 }
 
 fn check_kms_socket(config: &Config) -> io::Result<()> {

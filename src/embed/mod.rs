@@ -14,6 +14,7 @@ mod memory_report;
 mod pause;
 mod preflight;
 mod rejoin;
+mod start;
 mod status;
 mod storage_guard;
 mod tasks;
@@ -29,21 +30,14 @@ use std::time::Duration;
 
 use crate::api::faults::Faults;
 use crate::api::grpc::authn::Authenticator;
-use crate::api::middleware::audit;
 use crate::api::services::Services;
 use crate::autopilot;
 use crate::base::clock::Clock;
 use crate::base::{blocking, member_scope, memory_budget, task};
-use crate::bootstrap::etcd_import::missing_data;
-use crate::bootstrap::{
-    self, cluster_guards, discovery, etcd_import, etcd_peers, first_start, force_new_cluster, former_peers, identity,
-    recover, restore, resync, self_heal, wait_leader,
-};
+use crate::bootstrap::{cluster_guards, etcd_peers, first_start, identity, recover, restore, self_heal, wait_leader};
 use crate::client::direct::DirectServer;
-use crate::config::{ClusterState, Config, Url};
-use crate::maintenance::certificate_expiry::ExpiryMonitor;
+use crate::config::{Config, Url};
 use crate::maintenance::compactor;
-use crate::maintenance::space_alarm::memory::set_limit;
 use crate::maintenance::{self, corrupt};
 use crate::metrics::Metrics;
 use crate::net::conn_limit::ConnLimits;
@@ -54,13 +48,13 @@ use crate::proto::etcdserverpb as pb;
 use crate::raft::transport::{self, Dial, Io, Links};
 use crate::raft::{self, Node};
 use crate::state::{Command, Store};
-use crate::storage::data_dir::has_current_layout;
 use crate::storage::etcd_snapshot::SnapshotReader;
-use crate::storage::fs::{Disk, RealDisk};
+use crate::storage::fs::Disk;
 use crate::tls::{self, Transports};
 use crate::watch::{self, Hub};
 use lifecycle_thread::Phase;
 use listeners::Listeners;
+use start::{Opened, Start};
 use storage_guard::StorageGuard;
 use tasks::Tasks;
 
@@ -143,6 +137,15 @@ enum Attempt {
     Again,
     /// The member was rolled back, which `--resync-from-peers` repairs once per start.
     Resync,
+}
+
+/// The parts of a start that an assembled member needs until it serves.
+struct Launch {
+    transports: Transports,
+    metrics: Arc<Metrics>,
+    identity: Arc<raft::Identity>,
+    /// True if the member bootstraps a cluster.
+    is_new: bool,
 }
 
 /// A running member.
@@ -234,118 +237,24 @@ impl Server {
         Box::pin(async move { lifecycle_thread::run(Phase::Start, log, start).await? })
     }
 
-    async fn open(mut config: Config, overrides: &mut Overrides, may_resync: bool) -> Result<Attempt, Error> {
-        let clock = overrides.clock.clone();
+    /// Makes one attempt to start the member.
+    async fn open(config: Config, overrides: &mut Overrides, may_resync: bool) -> Result<Attempt, Error> {
+        let mut start = Start::new(config, overrides)?;
+        let Some(opened) = Box::pin(start.open_storage(overrides)).await? else { return Ok(Attempt::Again) };
+        let (mut server, launch) = Box::pin(Self::assemble(start, opened, overrides)).await?;
+        match server.start_serving(&launch).await {
+            Ok(()) => Ok(Attempt::Serving(Box::new(server))),
+            Err(error) => server.abandon(error, launch, may_resync).await,
+        }
+    }
 
-        // Validate before creating anything, so that a failed first start leaves no directory or
-        // certificates.
-        let needs_import = match rejoin::resume(&config).and_then(|()| etcd_import::needs_import(&config)) {
-            Err(error) if config.resync_from_peers && error.is_corruption() => false,
-            Err(error) => return rejoin::after_open_error(&config, error).await,
-            Ok(needs_import) => needs_import,
-        };
-        let preflight::Checked { is_first_start, needs_discovery, backups, tokens } =
-            preflight::check(&mut config, needs_import, &clock)?;
-        if is_first_start {
-            listeners::check_available(&config)?;
-        }
-        // Load the TLS files early to fail fast, because reading the data may be slow.
-        let transports = Transports::open(&config, &clock)?;
-        let mut early_audit_file = None;
-        let has_old_layout = config.data_dir.as_ref().is_some_and(|dir| !has_current_layout(&RealDisk, dir));
-        if has_old_layout && !is_first_start && !needs_import {
-            // Recovery may convert the data, and catching up may flush it. The earlier release then
-            // refuses the directory, so check now what is opened only afterwards.
-            listeners::check_ports(&config)?;
-            dry_run::check_listeners(&config)?;
-            early_audit_file = audit::open_early(&config.audit_log)?;
-        }
-        let certificates = ExpiryMonitor::new(tls::Inventory::new(&config, &transports, "--discovery-"), clock.clone());
-        set_limit(config.memory_limit_bytes);
-        if needs_import {
-            let migrated = blocking::spawn(move || etcd_import::migrate(&config).map(|()| config));
-            config = migrated.await.map_err(io::Error::other)??;
-        }
-        let is_initialized = identity::check_first_start(&config)?;
-        if needs_discovery {
-            discovery::discover_members(&mut config).await?;
-        }
-        let config = Arc::new(config);
-        lifecycle_log::log_starting(&config, is_initialized);
-        etcd_import::warn_of_unused_wal_disk(&config);
-        let metrics = Arc::new(Metrics::new(&config));
-        certificates.export_to(&metrics);
-        memory_budget::set_hot_bytes(config.hot_bytes);
-        let open_for = |purpose| {
-            let (config, metrics, clock) = (config.clone(), metrics.clone(), clock.clone());
-            let disk = overrides.disk.clone();
-            blocking::spawn(move || {
-                config.data_dir.as_deref().map_or(Ok(()), |dir| cluster_guards::reject_rolled_back(&RealDisk, dir))?;
-                recover::open_for(purpose, &config, disk.as_ref(), &metrics, &clock)
-            })
-        };
-        let open = || open_for(recover::Purpose::Rejoin);
-        let dial = PeerDial::shared(&config, &transports);
-        // Query the peers before creating anything, so that a rejected member leaves no directory.
-        if !is_initialized {
-            missing_data::reject_etcd_peers(&config, &*dial).await?;
-            if config.autopilot().self_heal && config.initial_cluster_state == ClusterState::New {
-                // Such an applicant creates the directory before it waits for its peers.
-                first_start::save(&config)?;
-            }
-        }
-        let first = match self_heal::Applicant::open(&config, rejoin::disk(), dial.clone(), random_u64()?)? {
-            Some(applicant) => {
-                let peers = identity::other_peer_urls(&config).collect();
-                let identity = tokio::select! {
-                    identity = self_heal::serve_during(&config, &transports, &applicant, applicant.run()) => identity?,
-                    never = etcd_peers::log_while_waiting(peers, &*dial) => match never {},
-                };
-                if identity.is_none() {
-                    return Ok(Attempt::Again);
-                }
-                identity
-            }
-            None if config.data_dir.is_some() && !is_initialized => {
-                let identity = identity::first_identity(&config, &dial).await?;
-                // A test cluster has no peers outside its own process.
-                if overrides.links.is_none() {
-                    former_peers::listen(&config, &transports, &dial).await?;
-                }
-                Some(identity)
-            }
-            None => None,
-        };
-        if first.is_some() {
-            first_start::save(&config)?;
-        }
-        cluster_guards::reject_other_history(&config, &RealDisk, &dial).await?;
-        Box::pin(resync::superseded::replace_if_marked(&config, &dial, &transports)).await;
-        let storage = match (open().await.map_err(io::Error::other)?, &config.data_dir) {
-            (Err(bootstrap::Error::StateLost { index, reason }), Some(dir)) => {
-                if let Err(error) = resync::resync_state(&config, dir, index, reason, &dial, &transports).await {
-                    if !self_heal::may_rejoin(&config) || !error.is_corruption() {
-                        return Err(error.into());
-                    }
-                    return Box::pin(rejoin::as_new_member(&config, self_heal::Cause::StateLost, error.into())).await;
-                }
-                metrics.disk.corruptions.inc();
-                open_for(recover::Purpose::Repair).await.map_err(io::Error::other)??
-            }
-            (Err(error), Some(dir)) if config.resync_from_peers && error.is_corruption() => {
-                if let Err(error) = resync::resync_all(&config, dir, error.to_string(), &dial, &transports).await {
-                    return rejoin::after_open_error(&config, error).await;
-                }
-                metrics.disk.corruptions.inc();
-                open().await.map_err(io::Error::other)??
-            }
-            (Err(error), _) => return rejoin::after_open_error(&config, error).await,
-            (Ok(storage), _) => storage,
-        };
-        let storage = match force_new_cluster::apply_if_requested(&config, storage, &dial, random_u64()?).await? {
-            Some(storage) => storage,
-            None => open().await.map_err(io::Error::other)??,
-        };
+    /// Starts Raft, the background tasks and the services on open storage. No port is open yet.
+    async fn assemble(start: Start, opened: Opened, overrides: &mut Overrides) -> Result<(Self, Launch), Error> {
+        let (clock, is_initialized) = (overrides.clock.clone(), start.is_initialized());
+        let Start {
+            config, transports, dial, metrics, certificates, backups, tokens, early_audit_file, findings, ..
+        } = start;
+        let Opened { storage, first } = opened;
         let storage = match overrides.store.take().map(Arc::new) {
             Some(store) => recover::MemberStorage { store, ..storage },
             None => storage,
@@ -359,7 +268,6 @@ impl Server {
             }
             None => Vec::new(),
         };
-        missing_data::warn_unless_imported(&config);
         lifecycle_log::log_defrag_skipped(&config, &storage.store);
         let identity = Arc::new(cluster_guards::attach(identity, &storage).await?);
         metrics.set_member_id(identity.member_id);
@@ -402,6 +310,7 @@ impl Server {
             let (options, session_id) = (raft_options(&config, initial_members), random_u64()?);
             let has_backups = backups.is_some();
             let settings = autopilot::Settings::new(&config, founders, self_heal::mounts(&config, rejoin::disk()));
+            let settings = autopilot::Settings { restores: findings.restores, ..settings };
             let start = async move {
                 let node = Node::start(options, session_id, parts).await?;
                 maintenance::start_storage_tasks(&node, has_backups);
@@ -417,7 +326,7 @@ impl Server {
         let services =
             Arc::new(Services::new(&config, access, backup_status, disk_usage, &node, &lessor, raft.handle())?);
         drop(early_audit_file);
-        let mut server = Self {
+        let server = Self {
             config: config.clone(),
             log: member_scope::MemberScope::current().log().cloned(),
             direct: None,
@@ -442,50 +351,48 @@ impl Server {
             server.services.request_budget(),
             server.conn_limits.clients.clone(),
         );
-        if let Err(mut error) = server.start_serving(&transports, &metrics, &own_identity, is_new).await {
-            if matches!(error, Error::Raft(raft::Error::Stopped)) {
-                // A guard rejects commands before it states its reason.
-                let failure =
-                    tokio::time::timeout(server.node.request_timeout(), server.startup_failure(&own_identity));
-                error = failure.await.unwrap_or(error);
-            }
-            if server.node.storage().snapshots.is_superseded() {
-                tracing::warn!(%error, "restarting this member");
-                server.stop_within(Duration::ZERO).await;
-                return Ok(Attempt::Again);
-            }
-            if may_resync && config.resync_from_peers && config.data_dir.is_some() && server.node.is_rolled_back() {
-                tracing::error!(%error, "repairing this member, because --resync-from-peers is set");
-                server.stop_within(Duration::ZERO).await;
-                return Ok(Attempt::Resync);
-            }
-            if self_heal::needs_new_id(&server.node, &own_identity) && self_heal::may_rejoin(&config) {
-                server.stop_within(Duration::ZERO).await;
-                // These would keep the former member's state in memory.
-                drop((metrics, lessor));
-                return rejoin::as_new_member(&config, self_heal::Cause::Unusable, error).await;
-            }
-            if matches!(error, Error::Corrupt(_)) {
-                // The member may be the leader by now. Transfer leadership and close the files for
-                // the next start.
-                server.transfer_leadership(LEADER_TRANSFER_TIMEOUT).await;
-                server.stop().await;
-            } else {
-                server.teardown().await;
-            }
-            return Err(error);
+        Ok((server, Launch { transports, metrics, identity: own_identity, is_new }))
+    }
+
+    /// Stops a member that has failed before it served, and decides whether another attempt can succeed.
+    async fn abandon(self, mut error: Error, launch: Launch, may_resync: bool) -> Result<Attempt, Error> {
+        let config = self.config.clone();
+        if matches!(error, Error::Raft(raft::Error::Stopped)) {
+            // A guard rejects commands before it states its reason.
+            let failure = tokio::time::timeout(self.node.request_timeout(), self.startup_failure(&launch.identity));
+            error = failure.await.unwrap_or(error);
         }
-        Ok(Attempt::Serving(Box::new(server)))
+        if self.node.storage().snapshots.is_superseded() {
+            tracing::warn!(%error, "restarting this member");
+            self.stop_within(Duration::ZERO).await;
+            return Ok(Attempt::Again);
+        }
+        if may_resync && config.resync_from_peers && config.data_dir.is_some() && self.node.is_rolled_back() {
+            tracing::error!(%error, "repairing this member, because --resync-from-peers is set");
+            self.stop_within(Duration::ZERO).await;
+            return Ok(Attempt::Resync);
+        }
+        if self_heal::needs_new_id(&self.node, &launch.identity) && self_heal::may_rejoin(&config) {
+            self.stop_within(Duration::ZERO).await;
+            // This would keep the former member's state in memory.
+            drop(launch);
+            return rejoin::as_new_member(&config, self_heal::Cause::Unusable, error).await.map(|()| Attempt::Again);
+        }
+        if matches!(error, Error::Corrupt(_)) {
+            // The member may be the leader by now. Transfer leadership and close the files for the
+            // next start.
+            self.transfer_leadership(LEADER_TRANSFER_TIMEOUT).await;
+            self.stop().await;
+        } else {
+            self.teardown().await;
+        }
+        Err(error)
     }
 
     /// Opens the peer ports, waits for the member to catch up, then opens the client ports.
-    async fn start_serving(
-        &mut self,
-        transports: &Transports,
-        metrics: &Metrics,
-        identity: &raft::Identity,
-        is_new: bool,
-    ) -> Result<(), Error> {
+    async fn start_serving(&mut self, launch: &Launch) -> Result<(), Error> {
+        let (transports, metrics, identity) = (&launch.transports, &*launch.metrics, &*launch.identity);
+        let is_new = launch.is_new;
         let config = self.config.clone();
         self.listen_for_peers(&config, transports)?;
         let initial_corrupt_check = config.feature_gates.is_on("InitialCorruptCheck");

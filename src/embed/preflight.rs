@@ -1,97 +1,144 @@
-//! The checks of a start that neither write nor use the network. Every start runs them first, and
-//! `dry_run` runs them for `kelson check-config`.
+//! The evidence and the checks of a start that neither write nor use the network. Every start runs them
+//! first, and `dry_run` runs them for `kelson check-config`.
 //!
 //! They take no lock, because the member may be running while its next configuration is checked.
 
-use std::sync::Arc;
+use std::path::Path;
 
-use super::{Error, listeners, rejoin};
-use crate::api::grpc::authn::token::Tokens;
-use crate::backup::{self, store::BackupStore};
-use crate::base::clock::Clock;
-use crate::bootstrap::etcd_import::missing_data;
-use crate::bootstrap::{self, cluster_guards, discovery, first_start, former_peers, identity, self_heal};
-use crate::config::Config;
-use crate::storage::data_dir::{self, Lifecycle};
+use super::{Error, rejoin};
+use crate::bootstrap::plan::{self, Damage, Directory, Evidence, Plan, Settings};
+use crate::bootstrap::{self, cluster_guards, cluster_restore, discovery, first_start, identity, objection};
+use crate::config::{ClusterState, Config};
+use crate::storage::data_dir::{self, Contents, Lifecycle};
 use crate::storage::fs::RealDisk;
 
-/// The results of the checks that a start goes on to use.
-pub(super) struct Checked {
-    /// True if the data directory has yet to be created.
-    pub is_first_start: bool,
+/// The findings in the settings and the file system.
+#[derive(Default)]
+pub(super) struct Findings {
+    pub evidence: Evidence,
+    /// The error behind [`Directory::Damaged`].
+    pub damage: Option<bootstrap::Error>,
     /// True if the members have yet to be discovered.
     pub needs_discovery: bool,
-    pub backups: Option<Arc<dyn BackupStore>>,
-    pub tokens: Tokens,
+    /// The IDs of the restores that the directory has a record of.
+    pub restores: Vec<u64>,
 }
 
-/// Checks `config`, after completing it with the settings of an interrupted first start.
-pub(super) fn check(config: &mut Config, needs_import: bool, clock: &Clock) -> Result<Checked, Error> {
-    let is_resumed = first_start::resume(config)?;
-    let has_member = !needs_import && identity::check_first_start(config)?;
-    let is_empty = !needs_import && !has_member;
-    let is_first_start = is_empty && config.data_dir.is_some();
-    let needs_discovery = is_empty && !is_resumed && config.discovery.is_enabled();
-    if is_first_start {
-        missing_data::reject_nearby_data(config)?;
-        warn_of_ignored_member(config);
-        former_peers::reject_lost_member(config, &RealDisk)?;
-    } else {
-        // No flag repairs this, because the member may hold the only copy of acknowledged writes.
-        cluster_guards::reject_second_cluster(config, &RealDisk)?;
-        warn_of_second_member(config);
+impl Findings {
+    /// Records that the directory cannot be opened.
+    pub fn set_damage(&mut self, error: bootstrap::Error) {
+        self.evidence.directory = Directory::Damaged(Damage::of(&error));
+        self.damage = Some(error);
     }
-    if needs_discovery {
-        discovery::check_settings(config)?;
-    } else if is_first_start {
+
+    /// Returns the error behind [`Directory::Damaged`].
+    pub fn take_damage(&mut self) -> bootstrap::Error {
+        self.damage.take().expect("a plan for a damaged directory has its error")
+    }
+
+    /// Decides how to go on. A refusal becomes the error.
+    pub fn decide(&mut self, config: &Config) -> Result<Plan, Error> {
+        match plan::decide(&self.evidence) {
+            Plan::Refuse(objection) => Err(objection.to_error(config).into()),
+            Plan::ReportDamage => Err(self.take_damage().into()),
+            plan => Ok(plan),
+        }
+    }
+}
+
+/// Examines the data directory, and completes `config` with the settings of an interrupted first start.
+/// `resumed` is the result of finishing an interrupted quarantine. Fails if these findings alone forbid
+/// a start.
+pub(super) fn examine(config: &mut Config, resumed: Result<(), bootstrap::Error>) -> Result<Findings, Error> {
+    config.check_restore().map_err(Error::Initial)?;
+    let mut findings = Findings::default();
+    let Some(dir) = config.data_dir.clone() else {
+        identity::check_first_start(config)?;
+        findings.evidence.directory = Directory::Member;
+        findings.needs_discovery = check_discovery(config)?;
+        return Ok(findings);
+    };
+    findings.restores = cluster_restore::recorded_ids(config)?;
+    let restore = cluster_restore::setting_id(config.startup());
+    findings.evidence.has_pending_restore = restore.is_some_and(|id| !findings.restores.contains(&id));
+    match resumed.and_then(|()| Ok(data_dir::classify(&RealDisk, &dir, config.wal_dir.as_deref())?)) {
+        Ok(Contents::Empty) => findings.evidence.directory = Directory::Empty,
+        Ok(Contents::Etcd) => findings.evidence.directory = Directory::Etcd,
+        Ok(Contents::Member) => findings.evidence.directory = Directory::Member,
+        // The checks below come before a resync, and recovery then finds this error again.
+        Err(error) if config.resync_from_peers && error.is_corruption() => {
+            findings.evidence.directory = Directory::Member;
+        }
+        Err(error) => findings.set_damage(error),
+    }
+    match findings.evidence.directory {
+        Directory::Etcd => check_keys(config, false)?,
+        // A restore reads the old data itself, and no marker in it may prevent one.
+        _ if findings.evidence.has_pending_restore => {}
+        Directory::Damaged(_) => {}
+        Directory::Empty => {
+            let is_resumed = first_start::resume(config)?;
+            identity::check_first_start(config)?;
+            findings.evidence.objections = objection::find_local(config, &dir, !findings.restores.is_empty())?;
+            findings.needs_discovery = !is_resumed && check_discovery(config)?;
+            check_keys(config, false)?;
+        }
+        Directory::Member => {
+            first_start::resume(config)?;
+            if !findings.restores.is_empty() {
+                // A member that still waits for the restored state has an empty log.
+                config.initial_cluster_state = ClusterState::Existing;
+            }
+            check_member(config, &dir)?;
+        }
+    }
+    findings.evidence.settings = Settings::of(config);
+    // The backups may yet overrule an objection.
+    let may_restore = config.startup().restore_when_empty && findings.evidence.directory == Directory::Empty;
+    if !may_restore && findings.decide(config)? == Plan::Join && !findings.needs_discovery {
         identity::check_can_join(config)?;
     }
-    listeners::addresses(config)?;
-    if let Err(error) = check_data_dir(config, has_member)
-        && !is_repairable(config, &error)
-    {
-        return Err(error.into());
-    }
-    let backups = backup::configured_store(config).map_err(Error::Backup)?;
-    let tokens = Tokens::open(config, clock.clone())?;
-    Ok(Checked { is_first_start, needs_discovery, backups, tokens })
+    Ok(findings)
 }
 
-fn warn_of_ignored_member(config: &Config) {
-    if let Some(found) = config.data_dir.as_ref().and_then(|dir| data_dir::find_member_nearby(&RealDisk, dir)) {
-        tracing::warn!(
-            found = %found.display(),
-            "the data directory has no member, but a directory near it has a member's files, which a start ignores: \
-             if they should be served, stop this member and correct --data-dir"
-        );
-    }
+/// Returns true if discovery is configured, and checks its settings.
+fn check_discovery(config: &Config) -> Result<bool, bootstrap::Error> {
+    config.discovery.is_enabled().then(|| discovery::check_settings(config)).transpose().map(|check| check.is_some())
 }
 
-/// This is no error, because the member in `member/` may be the one that the operator wants.
-fn warn_of_second_member(config: &Config) {
-    if let Some(found) = config.data_dir.as_ref().and_then(|dir| data_dir::find_misplaced_member(&RealDisk, dir)) {
+fn check_keys(config: &Config, has_member: bool) -> Result<(), bootstrap::Error> {
+    let Some(dir) = &config.data_dir else { return Ok(()) };
+    Ok(data_dir::check_keys(&RealDisk, dir, has_member, &config.encryption)?)
+}
+
+fn check_member(config: &Config, dir: &Path) -> Result<(), bootstrap::Error> {
+    // No flag repairs this, because the member may hold the only copy of acknowledged writes.
+    cluster_guards::reject_second_cluster(config, &RealDisk)?;
+    // This is no error, because the member in `member/` may be the one that the operator wants.
+    if let Some(found) = data_dir::find_misplaced_member(&RealDisk, dir) {
         tracing::warn!(
             found = %found.display(),
             "the data directory has the files of a second member, which a start ignores: if they should be served, \
              stop this member and put them in place of member/. Otherwise move them elsewhere"
         );
     }
-}
-
-fn check_data_dir(config: &Config, has_member: bool) -> Result<(), bootstrap::Error> {
-    let Some(dir) = &config.data_dir else { return Ok(()) };
-    if has_member {
+    let check_files = || {
         cluster_guards::reject_rolled_back(&RealDisk, dir)?;
+        check_keys(config, true)?;
+        if !config.resync_from_peers {
+            Lifecycle::new(rejoin::disk(), dir, config.wal_dir.as_deref()).ids()?;
+        }
+        Ok(())
+    };
+    match check_files() {
+        // Recovery finds such an error again.
+        Err(error) if is_repairable(config, &error) => Ok(()),
+        checked => checked,
     }
-    data_dir::check_keys(&RealDisk, dir, has_member, &config.encryption)?;
-    if has_member && !config.resync_from_peers {
-        Lifecycle::new(rejoin::disk(), dir, config.wal_dir.as_deref()).ids()?;
-    }
-    Ok(())
 }
 
 /// Returns true if the flags let a start repair `error` with the help of its peers.
 pub(super) fn is_repairable(config: &Config, error: &bootstrap::Error) -> bool {
-    config.resync_from_peers && error.is_corruption()
-        || self_heal::may_rejoin(config) && self_heal::Cause::of(error).is_some()
+    let directory = Directory::Damaged(Damage::of(error));
+    plan::decide(&Evidence { directory, settings: Settings::of(config), ..Evidence::default() }) != Plan::ReportDamage
 }

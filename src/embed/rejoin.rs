@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Attempt, Error, PeerDial, random_u64};
+use super::{Error, PeerDial, random_u64};
 use crate::base::clock::Clock;
 use crate::base::task;
 use crate::bootstrap;
@@ -30,21 +30,12 @@ pub(super) async fn free_last_quarantine(config: &Config, data_dir: Option<&Data
     }
 }
 
-/// Calls [`as_new_member`] if that may repair `error` and the flags allow it. Otherwise returns
-/// `error`.
-pub(super) async fn after_open_error(config: &Config, error: bootstrap::Error) -> Result<Attempt, Error> {
-    match Cause::of(&error).filter(|_| self_heal::may_rejoin(config)) {
-        Some(cause) => Box::pin(as_new_member(config, cause, error.into())).await,
-        None => Err(error.into()),
-    }
-}
-
 /// Runs [`Applicant::replace`] on this member's data, which must be closed. Returns `error` if the
-/// cluster rejects the member.
-pub(super) async fn as_new_member(config: &Config, cause: Cause, error: Error) -> Result<Attempt, Error> {
+/// cluster rejects the member. Otherwise the caller starts over.
+pub(super) async fn as_new_member(config: &Config, cause: Cause, error: Error) -> Result<(), Error> {
     tracing::warn!(cause = %error, "this member cannot use its data; it rejoins under a new ID if that is safe");
     let transports = Transports::open(config, &Clock::system())?;
     let applicant = Applicant::with_old_data(config, disk(), PeerDial::shared(config, &transports), random_u64()?);
     let starts_over = self_heal::serve_during(config, &transports, &applicant, applicant.replace(cause)).await?;
-    if starts_over { Ok(Attempt::Again) } else { Err(error) }
+    if starts_over { Ok(()) } else { Err(error) }
 }

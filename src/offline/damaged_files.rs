@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use super::stopped_member::StoppedMember;
+use crate::bootstrap::recover::stopped_member::StoppedMember;
 use crate::persist::applied_state::{AppliedState, LoadedState};
 use crate::persist::snapshot::Snapshots;
 use crate::proto::etcdserverpb as pb;

@@ -12,8 +12,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::stopped_member::StoppedMember;
 use crate::base::os;
+use crate::bootstrap::recover::stopped_member::StoppedMember;
 use crate::bootstrap::restore::{self, LogSuffix, Source};
 use crate::config::{Config, Encryption};
 use crate::persist::applied_state::AppliedState;

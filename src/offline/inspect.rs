@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::stopped_member::{ReplayedState, StoppedMember};
+use crate::bootstrap::recover::stopped_member::{ReplayedState, StoppedMember};
 use crate::bootstrap::{etcd_import, identity};
 use crate::config::Encryption;
 use crate::persist::applied_state::{AppliedState, LoadedState};

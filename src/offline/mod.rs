@@ -5,5 +5,4 @@ pub mod export;
 pub mod inspect;
 pub mod salvage;
 pub mod standby;
-pub mod stopped_member;
 pub mod verify;

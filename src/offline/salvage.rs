@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::damaged_files;
-use super::stopped_member::{StoppedMember, read_only_disk};
 use crate::base::clock::Clock;
+use crate::bootstrap::recover::stopped_member::{StoppedMember, read_only_disk};
 use crate::bootstrap::restore::{self, LogSuffix};
 use crate::bootstrap::{etcd_lineage, identity, recover, revision_bump};
 use crate::config::Config;

@@ -6,8 +6,8 @@
 
 use std::path::Path;
 
-use super::stopped_member::StoppedMember;
 use crate::bootstrap::recover::Purpose;
+use crate::bootstrap::recover::stopped_member::StoppedMember;
 use crate::bootstrap::{cluster_guards, etcd_import, identity};
 use crate::config::{Config, Encryption};
 use crate::persist::applied_state::LoadedState;

@@ -55,7 +55,10 @@ fi
 [ -n "${ETCD_ROOT_PASSWORD:-}" ] || rm -f "$is_protected"
 # A lone member has nobody to join.
 case ${ETCD_INITIAL_CLUSTER:-} in *,*) state=${ETCD_INITIAL_CLUSTER_STATE:-new} ;; *) state=new ;; esac
-if [ ! -d "$ETCD_DATA_DIR/member" ] && [ "$state" = new ]; then
+if [ -n "${KELSON_RESTORE_FROM:-}" ]; then
+  # The server restores by itself, possibly to a state without a password.
+  rm -f "$is_protected"
+elif [ ! -d "$ETCD_DATA_DIR/member" ] && [ "$state" = new ]; then
   newest=$(list_snapshots 2>/dev/null | head -n 1)
   if is_yes "${ETCD_START_FROM_SNAPSHOT:-}" && is_yes "${KELSON_SELF_HEAL:-}" && has_served; then
     echo "ignoring ETCD_START_FROM_SNAPSHOT, because this member's cluster is running; to restore it, stop all members first" >&2

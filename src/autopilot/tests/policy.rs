@@ -162,7 +162,7 @@ fn admitted_member_gets_time_to_start_before_a_restart_is_advised() {
 fn member_that_replays_old_memberships_does_not_advise_a_forced_restart() {
     let view = View { local_id: 9, ..with_dead(cluster(3, &[]), &[1, 2]) };
     let waiting_for = summarize(&view, true).waiting_for.concat();
-    assert!(waiting_for.contains("outdated") && !waiting_for.contains("--force-new-cluster"), "{waiting_for}");
+    assert!(waiting_for.contains("outdated") && !waiting_for.contains("--restore-from"), "{waiting_for}");
 }
 
 #[test]

@@ -32,14 +32,13 @@ use crate::storage::etcd_snapshot::{Bucket, HashKv, Member, Meta, SnapshotReader
 use crate::storage::etcd_wal::{self, ConfChange, Entry, WalContents};
 use crate::storage::fs::{self, Disk, RealDisk};
 
-pub(crate) mod missing_data;
 mod request;
 
 /// Returns true if the data directory holds an etcd member and no kelson member.
 ///
 /// # Errors
 /// Fails on I/O errors, or if no member can start on the directory.
-pub fn needs_import(config: &Config) -> Result<bool, Error> {
+fn needs_import(config: &Config) -> Result<bool, Error> {
     let Some(data_dir) = &config.data_dir else { return Ok(false) };
     Ok(data_dir::classify(&RealDisk, data_dir, config.wal_dir.as_deref())? == Contents::Etcd)
 }

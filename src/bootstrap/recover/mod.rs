@@ -10,6 +10,7 @@
 
 pub(crate) mod dry_run;
 mod span;
+pub(crate) mod stopped_member;
 mod survey;
 #[cfg(test)]
 mod tests;

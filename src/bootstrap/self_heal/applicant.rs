@@ -52,6 +52,8 @@ pub struct Applicant {
 #[derive(Default)]
 struct Progress {
     has_seen_cluster: bool,
+    /// The reason why this member never agrees to a bootstrap, other than a running cluster.
+    objection: Option<String>,
     /// Set before the member uses its ID, because a connection may outlive the listener.
     is_finished: bool,
     /// Peer URLs that a leader has announced and `--initial-cluster` lacks.
@@ -321,7 +323,8 @@ impl Applicant {
             mounts: if self.dir.volumes().is_declared_lost() { Vec::new() } else { mounts.collect() },
             ..JoinRequest::default()
         };
-        let mut reason = self.needs_without_cluster().to_owned();
+        let objection = self.progress.lock().objection.clone();
+        let mut reason = objection.unwrap_or_else(|| self.needs_without_cluster().to_owned());
         for Running { urls, response, listed_urls, .. } in chosen {
             request.peer_urls = listed_urls.clone().unwrap_or_else(|| self.unlisted_urls());
             (request.cluster_id, request.history) = (response.cluster_id, response.history);
@@ -373,7 +376,7 @@ impl Applicant {
             "start the other members. Joining needs a quorum of members with data, and a new cluster needs every \
              initial member to report that it has no data"
         } else {
-            "joining needs a quorum of members with data: mount their volumes and start them, or restore a backup. To \
+            "joining needs a quorum of members with data: mount their volumes and start them, or use --restore-from. To \
              bootstrap an empty cluster instead, stop all members, and start them without data, without the \
              file lost-member in the data directory, and with --initial-cluster-state=new"
         }
@@ -398,6 +401,12 @@ impl Applicant {
     /// Records that a cluster exists, so that this process never agrees to bootstrap one.
     pub(super) fn note_running_cluster(&self) {
         self.progress.lock().has_seen_cluster = true;
+    }
+
+    /// Keeps this process from agreeing to a bootstrap, and reports `reason` while no cluster responds.
+    pub fn forbid_bootstrap(&self, reason: String) {
+        self.note_running_cluster();
+        self.progress.lock().objection = Some(reason);
     }
 
     fn may_bootstrap(&self) -> bool {

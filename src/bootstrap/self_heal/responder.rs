@@ -1,12 +1,11 @@
 //! The ports of an [`Applicant`]: `Probe` for its peers, and the reason for the wait for liveness
 //! probes and `kelson explain`.
 
-use std::future::{Ready, pending, ready};
+use std::future::{Ready, ready};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
-use http::{Request, Response, StatusCode, header};
+use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 use tonic::Status;
 use tonic::body::Body;
@@ -16,16 +15,12 @@ use super::Applicant;
 use crate::api::http::peer::etcd_caller;
 use crate::api::router::{Handler, ResponseFuture};
 use crate::bootstrap::Error;
-use crate::bootstrap::startup_ports::{REQUEST_BYTES_MAX, StartupPorts, text_response};
+use crate::bootstrap::startup_ports::{REQUEST_BYTES_MAX, serve_while_waiting, text_response};
 use crate::config::Config;
 pub use crate::diagnosis::cluster::WAITING;
 use crate::proto::Codec;
 use crate::proto::peer::{ProbeRequest, ProbeResponse};
 use crate::tls::Transports;
-
-/// Time for which the client ports stay closed. Clients skip a closed port, so an ordinary repair
-/// fails none of their requests.
-const CLIENT_PORTS_DELAY: Duration = Duration::from_secs(5);
 
 /// Serves the ports of `applicant` while `work` runs, and releases them afterwards.
 ///
@@ -37,20 +32,8 @@ pub async fn serve_during<T>(
     applicant: &Arc<Applicant>,
     work: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
-    let mut ports = StartupPorts::new(config, transports);
-    ports.listen_for_peers(Arc::new(PeerPort(applicant.clone())))?;
-    let serve_clients = async {
-        tokio::time::sleep(CLIENT_PORTS_DELAY).await;
-        match ports.listen_for_clients(Arc::new(ClientPort(applicant.clone()))) {
-            Ok(()) => pending::<Error>().await,
-            Err(error) => error,
-        }
-    };
-    let result = tokio::select! {
-        result = work => result,
-        error = serve_clients => Err(error),
-    };
-    ports.close().await.and(result)
+    let (peer_port, applicant) = (Arc::new(PeerPort(applicant.clone())), applicant.clone());
+    serve_while_waiting(config, transports, peer_port, Arc::new(move || applicant.needs()), work).await
 }
 
 impl Applicant {
@@ -95,21 +78,5 @@ impl UnaryService<ProbeRequest> for PeerPort {
     fn call(&mut self, request: tonic::Request<ProbeRequest>) -> Self::Future {
         let response = self.0.handle_probe(request.get_ref());
         ready(response.map(tonic::Response::new).ok_or_else(|| Status::unavailable("this member is starting")))
-    }
-}
-
-struct ClientPort(Arc<Applicant>);
-
-impl Handler for ClientPort {
-    fn call(&self, request: Request<Incoming>, _: Option<SocketAddr>) -> ResponseFuture {
-        let reason = format!("{WAITING}: {}", self.0.needs());
-        let content_type = request.headers().get(header::CONTENT_TYPE);
-        Box::pin(ready(if content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")) {
-            Status::unavailable(reason).into_http()
-        } else if request.uri().path() == "/livez" {
-            text_response(StatusCode::OK, "ok")
-        } else {
-            text_response(StatusCode::SERVICE_UNAVAILABLE, &reason)
-        }))
     }
 }

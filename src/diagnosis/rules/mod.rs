@@ -293,12 +293,12 @@ fn check_availability(cluster: &Cluster, findings: &mut Findings) -> bool {
 /// Returns the way back to a quorum. Starting members does not help once too many are wiped.
 fn quorum_advice(voters: &[&MemberStatus], quorum: usize) -> &'static str {
     if voters.iter().filter(|entry| !entry.is_waiting()).count() >= quorum {
-        return "Start the other members. If they are lost, restore a snapshot or use --force-new-cluster; both can \
-                lose recent writes";
+        return "Start the other members. If they are lost, replace them and start every member with \
+                --restore-from=survivor, which can lose recent writes";
     }
     "Too many voters have lost their data for an automatic repair. Reattach their disks if they still exist. \
-     Otherwise restore a snapshot, or restart a member that has data once with --force-new-cluster; both can lose \
-     recent writes"
+     Otherwise start every member with --restore-from=survivor, or with a backup as the source; both can lose recent \
+     writes"
 }
 
 /// Reports the repairs and features that are waiting.

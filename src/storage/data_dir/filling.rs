@@ -89,6 +89,8 @@ impl DataDir {
     pub fn finish_restore(&mut self) -> Result<(), Error> {
         self.commit()?;
         self.set_marker(UNSTARTED, true)?;
+        // The restored member listens for a running cluster again.
+        self.clear_lost_member()?;
         // If root ran the restore, the service user could not write its PID to root's lock file.
         for dir in locks::file_dirs(&self.paths) {
             ignore_not_writable(set_marker(&*self.disk, &dir.join(LOCK), false))?;

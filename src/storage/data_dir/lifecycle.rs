@@ -26,7 +26,7 @@ use super::locks::Locks;
 use super::quarantine::{QUARANTINE_PREFIX, QUARANTINES_MAX};
 use super::{
     DECLARED_LOST, DataDir, Error, LOCK, LOST_AND_FOUND, LOST_MEMBER, MEMBER, Paths, Volumes, classify, ensure_dir,
-    identity, is_same_dir, kind, list,
+    identity, is_same_dir, kind, list, replacement,
 };
 use crate::storage::fs::{self, Disk};
 
@@ -62,8 +62,8 @@ pub enum Stage {
 /// Access to a data directory that is not open, because it holds no usable member. Each write locks
 /// the directory.
 pub struct Lifecycle {
-    disk: Arc<dyn Disk>,
-    paths: Paths,
+    pub(super) disk: Arc<dyn Disk>,
+    pub(super) paths: Paths,
 }
 
 impl Lifecycle {
@@ -166,24 +166,38 @@ impl Lifecycle {
         [&self.paths.member, &self.paths.wal].map(|dir| dir.join(format!("{QUARANTINE_PREFIX}{number}")))
     }
 
-    /// Durably moves the member's files from `dir` to `target`. The WAL directory itself stays,
-    /// because it may be a mount point. So does a data directory inside it.
+    /// Returns true if a quarantine would move anything, or has to be finished.
+    pub(super) fn has_files_to_quarantine(&self) -> Result<bool, Error> {
+        let is_begun = matches!(self.stage()?, Some(Stage::Quarantining { .. }));
+        Ok(is_begun || !self.files_in(&self.paths.member)?.is_empty() || !self.files_in(&self.paths.wal)?.is_empty())
+    }
+
+    /// Returns the names of the member's files in `dir`. The WAL directory is none of them, because it
+    /// may be a mount point. Nor is a data directory inside it.
+    fn files_in(&self, dir: &Path) -> Result<Vec<String>, Error> {
+        let mut names = list(&*self.disk, dir)?;
+        names.retain(|name| {
+            let mut ancestors = self.paths.member.ancestors().chain(self.paths.wal.ancestors());
+            let stays = [FILE, DECLARED_LOST, LOCK, LOST_AND_FOUND].contains(&name.as_str())
+                || replacement::NAMES.contains(&name.as_str())
+                || name.starts_with(QUARANTINE_PREFIX)
+                || ancestors.any(|ancestor| is_same_dir(&dir.join(name), ancestor));
+            !stays
+        });
+        Ok(names)
+    }
+
+    /// Durably moves the member's files from `dir` to `target`.
     fn move_contents(&self, dir: &Path, target: &Path) -> Result<(), Error> {
         ensure_dir(&*self.disk, target)?;
-        for name in list(&*self.disk, dir)? {
+        for name in self.files_in(dir)? {
             let path = dir.join(&name);
-            let stays = [FILE, DECLARED_LOST, LOCK, LOST_AND_FOUND].contains(&name.as_str())
-                || name.starts_with(QUARANTINE_PREFIX)
-                || self.paths.member.ancestors().any(|ancestor| is_same_dir(&path, ancestor))
-                || self.paths.wal.ancestors().any(|ancestor| is_same_dir(&path, ancestor));
-            if !stays {
-                self.disk.rename(&path, &target.join(&name)).map_err(io_error("quarantine", &path))?;
-            }
+            self.disk.rename(&path, &target.join(&name)).map_err(io_error("quarantine", &path))?;
         }
         self.disk.sync_dir(target).and_then(|()| self.disk.sync_dir(dir)).map_err(io_error("sync", dir))
     }
 
-    fn lock(&self) -> Result<Locks, Error> {
+    pub(super) fn lock(&self) -> Result<Locks, Error> {
         ensure_dir(&*self.disk, &self.paths.member)?;
         let mut locks = Locks::new(false);
         locks.acquire_existing(&*self.disk, &self.paths)?;

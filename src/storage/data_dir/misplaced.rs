@@ -53,8 +53,8 @@ pub fn find_misplaced_member(disk: &dyn Disk, data_dir: &Path) -> Option<PathBuf
 }
 
 /// Returns a directory with a member's files near `data_dir`: a subdirectory of `data_dir` or of
-/// its `member/`, the `member/` of such a subdirectory, or the `member/` of a parent. This does not
-/// prove a mistake, because an operator may keep an old copy or another member there.
+/// its `member/`, the `member/` of such a subdirectory, or the `member/` of a parent. An operator may
+/// keep an old copy there, so this only forbids a bootstrap.
 pub fn find_member_nearby(disk: &dyn Disk, data_dir: &Path) -> Option<PathBuf> {
     let member = data_dir.join(MEMBER);
     let subdirectories = [subdirectories(disk, data_dir, |_| false), subdirectories(disk, &member, is_quarantine)];
@@ -62,6 +62,11 @@ pub fn find_member_nearby(disk: &dyn Disk, data_dir: &Path) -> Option<PathBuf> {
     let absolute = std::path::absolute(data_dir).unwrap_or_default();
     let above = absolute.ancestors().skip(1).take(PARENTS_MAX).map(|dir| dir.join(MEMBER));
     below.chain(above).find(|dir| holds_member_files(disk, dir))
+}
+
+/// Returns the `member/` of `data_dir`, if it has a member's files.
+pub fn find_member_in(disk: &dyn Disk, data_dir: &Path) -> Option<PathBuf> {
+    Some(data_dir.join(MEMBER)).filter(|member| holds_member_files(disk, member))
 }
 
 /// Returns the subdirectories of `dir` that `is_skipped` does not match, except for `member/`.

@@ -11,7 +11,9 @@
 //! member/imported          fingerprint of the etcd files that were imported (`etcd_files`)
 //! member/self-heal         progress of bootstrapping, joining or quarantine (`lifecycle`)
 //! member/first-start       the --initial-* flags, until the member has caught up (`bootstrap`)
-//! member/damaged-N/        a former member that --self-heal has quarantined
+//! member/damaged-N/        a former member that --self-heal or --restore-from has moved aside
+//! member/restores          the --restore-from settings that have been used (`replacement`)
+//! member/restore.*/        a restored member on its way into place (`replacement`)
 //! member/log/              the WAL, unless --wal-dir names another directory
 //! member/state/            `data/` with the data files and the manifest, `index/` and `ballast`
 //! member/wal/              a guard file that stops etcd from starting; an imported etcd WAL
@@ -51,6 +53,7 @@ mod lost_member;
 mod misplaced;
 mod pairing;
 mod quarantine;
+mod replacement;
 mod restore_claim;
 mod survey;
 mod takeover;
@@ -79,7 +82,8 @@ pub use self::keys::check_keys;
 pub use self::leftovers::list_leftovers;
 pub use self::lifecycle::{Lifecycle, Stage};
 pub use self::lost_member::{LOST_MEMBER, mark_lost_member, read_evidence, write_evidence};
-pub use self::misplaced::{find_member_nearby, find_misplaced_member};
+pub use self::misplaced::{find_member_in, find_member_nearby, find_misplaced_member};
+pub use self::replacement::Staging;
 pub use self::restore_claim::{RestoreClaim, discard_interrupted_replay};
 pub(crate) use self::restore_claim::{is_wal_dir_unused, mark_unfinished, remove_markers};
 pub use self::survey::{Contents, check_wal_writable, classify, has_identity, is_restoring};
@@ -467,6 +471,11 @@ impl DataDir {
     /// its cluster since.
     pub fn set_restored(&self, was_restored: bool) -> Result<(), Error> {
         self.set_marker(RESTORED, was_restored)
+    }
+
+    /// Returns true if `data_dir` is known to have a name from [`DataDir::set_forced_by`]. Takes no lock.
+    pub fn was_forced(disk: &dyn Disk, data_dir: &Path) -> bool {
+        disk.exists(&data_dir.join(MEMBER).join(FORCED_NEW_CLUSTER)).unwrap_or(false)
     }
 
     /// Returns the name stored by [`DataDir::set_forced_by`]. Earlier releases stored an empty one.

@@ -106,7 +106,13 @@ async fn a_new_history_neither_deletes_nor_silently_hides_an_idle_one() {
     stop_member(source).await;
     let before = objects(backups.path());
     let short_retention = Backup { retention: Duration::from_nanos(1), ..fast_backups(backups.path(), LONG_INTERVAL) };
-    let empty = Server::start(config(short_retention)).await.unwrap();
+    // A new cluster refuses the location, but one that exists can be pointed at it.
+    let data_dir = Some(scratch.path().join("data"));
+    stop_member(
+        Server::start(kelson::Config { data_dir: data_dir.clone(), ..config(Backup::default()) }).await.unwrap(),
+    )
+    .await;
+    let empty = Server::start(kelson::Config { data_dir, ..config(short_retention) }).await.unwrap();
     wait_for_backup(&empty, 1).await;
     stop_member(empty).await;
     assert!(before.iter().all(|path| path.exists()));
@@ -180,9 +186,9 @@ async fn a_timeline_of_another_cluster_id_fails_the_health_check() {
     let backups = tempfile::tempdir().unwrap();
     let store = DirectoryStore::new(backups.path(), DiskReserve::Off);
     let name = BaseBackup::name("0000000000000007-20261219T010733.123Z", 1000, 1, 1);
-    store.put(&name, b"").unwrap();
     let cluster = with_three_segments(fast_backups(backups.path(), LONG_INTERVAL)).await;
-    assert_eq!(readyz(&cluster, "/backup").await, 503);
+    store.put(&name, b"").unwrap();
+    until("failing backups", async || readyz(&cluster, "/backup").await == 503).await;
     store.remove(&name).unwrap();
     until("healthy backups", async || readyz(&cluster, "/backup").await == 200).await;
 }

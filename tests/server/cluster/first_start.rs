@@ -2,6 +2,7 @@
 //! `--initial-*` flags, TCP probes, and peers that run etcd.
 
 use kelson::proto::etcdserverpb as pb;
+use test_support::command::stdout_of;
 use test_support::member::{Member, initial_cluster};
 use test_support::port::free_url;
 use test_support::wait::until;
@@ -197,7 +198,8 @@ async fn a_member_without_data_says_that_its_peer_runs_etcd() {
         member.start(&format!("etcd={etcd},{name}={}", member.peer_url), state);
         member
     };
-    let exiting = [start("joining", &[], "existing"), start("importing", &["--migrate-from-etcd".to_owned()], "new")];
+    let importing = start("importing", &["--migrate-from-etcd-if-present".to_owned()], "new");
+    let exiting = [start("joining", &[], "existing"), importing];
     let waiting = [start("new", &[], "new"), start("healing", &["--self-heal".to_owned()], "existing")];
     for mut member in exiting {
         let (code, log) = member.wait_for_exit().await;
@@ -210,13 +212,63 @@ async fn a_member_without_data_says_that_its_peer_runs_etcd() {
 }
 
 #[tokio::test]
-async fn an_import_of_nothing_warns_on_every_start() {
+async fn an_import_of_nothing_is_refused_unless_it_is_optional() {
     let root = tempfile::tempdir().unwrap();
-    let mut member = Member::new(KELSON, root.path(), "a").with_flags(&["--migrate-from-etcd"]);
-    for _ in 0..2 {
-        member.start("", "");
-        member.ready().await;
-        assert!(member.log().lines().any(|line| line.contains("warn") && line.contains(NOTHING_IMPORTED)));
-        member.kill();
+    let member = |flag: &str| Member::new(KELSON, root.path(), "a").with_flags(&[flag]);
+    assert!(member("--migrate-from-etcd").start_failure().await.contains(NOTHING_IMPORTED));
+    assert!(!root.path().join("a.data").exists());
+    member("--migrate-from-etcd-if-present").started().await.kill();
+    // The flag can stay set on a member that has data.
+    member("--migrate-from-etcd").started().await;
+}
+
+#[tokio::test]
+async fn a_data_directory_that_is_named_but_unused_forbids_the_bootstrap() {
+    let root = tempfile::tempdir().unwrap();
+    let mut member = Member::new(KELSON, root.path(), "a").started().await;
+    member.stop().await;
+    let (data, file) = (member.data.to_str().unwrap(), root.path().join("etcd.yaml"));
+    let (elsewhere, too_deep) = (tempfile::tempdir().unwrap(), format!("--data-dir={data}/member"));
+    let (client, peer) = (&member.client_url, &member.peer_url);
+    let urls = format!("listen-client-urls: {client}\nadvertise-client-urls: {client}\nlisten-peer-urls: {peer}\n");
+    for (key, flag, variable) in [
+        (format!("data_dir: {data}"), None, None),
+        (format!("etcd:\n  data-dir: {data}"), None, None),
+        (String::new(), Some(format!("--data-dir={data}")), None),
+        (String::new(), None, Some("ETCD_DATA_DIR")),
+        (too_deep.replace("--data-dir=", "data-dir: "), None, None),
+    ] {
+        std::fs::write(&file, format!("{urls}{key}\n")).unwrap();
+        let mut command = std::process::Command::new(KELSON);
+        command.current_dir(&elsewhere).arg("check-config").arg("--config-file").arg(&file).args(&flag);
+        let output = command.envs(variable.map(|name| (name, data))).output().unwrap();
+        let text = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap()).concat();
+        assert!(!output.status.success() && text.contains(&format!("{data}/member")), "{key} {flag:?}: {text}");
     }
+    let mut misspelt = Member::new(KELSON, elsewhere.path(), "a");
+    misspelt.environment.push(("ETCD_DATADIR", data.to_owned()));
+    assert!(misspelt.start_failure().await.contains("holds a member's files"));
+}
+
+#[tokio::test]
+async fn backups_forbid_a_bootstrap_but_not_a_late_initial_member() {
+    let root = tempfile::tempdir().unwrap();
+    let backup = root.path().join("backup");
+    let flag = format!("--backup-dir={}", backup.display());
+    let mut members = ["a", "b", "c"].map(|name| Member::new(KELSON, root.path(), name).with_flags(&[&flag]));
+    let cluster = initial_cluster(&members);
+    members[..2].iter_mut().for_each(|member| member.start(&cluster, "new"));
+    await_log(&members[0], "ready to serve client requests").await;
+    let list = ["backup", "list", "--from", backup.to_str().unwrap()];
+    until("there is a backup", async || backup.exists() && stdout_of(KELSON, &list).contains("snapshot")).await;
+    members[2].start(&cluster, "new");
+    members[2].ready().await;
+
+    let other = |flag: &str| Member::new(KELSON, root.path(), "other").with_flags(&[flag]);
+    assert!(other(&flag).start_failure().await.contains("the backup location holds the timeline"));
+    let unreadable = format!("--backup-dir={}", root.path().join("a.log").display());
+    assert!(other(&unreadable).start_failure().await.contains("the backup location cannot be read"));
+    let mut healing = other(&flag).with_flags(&["--self-heal"]);
+    healing.start_alone();
+    await_log(&healing, "the backup location holds the timeline").await;
 }

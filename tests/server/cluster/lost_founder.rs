@@ -33,7 +33,7 @@ fn keys(key: &str) -> BTreeMap<String, String> {
 }
 
 /// Bootstraps a cluster of `founders` members, writes the key `first`, and grows it to `size`.
-async fn grown_cluster(root: &Path, founders: usize, size: usize, flags: &[&str]) -> Vec<Member> {
+pub(super) async fn grown_cluster(root: &Path, founders: usize, size: usize, flags: &[&str]) -> Vec<Member> {
     let member = |name: &&str| Member::new(KELSON, root, name).with_flags(flags);
     let mut members: Vec<_> = ["a", "b", "c", "d", "e"][..size].iter().map(member).collect();
     start_all(&mut members[..founders]).await;
@@ -45,7 +45,7 @@ async fn grown_cluster(root: &Path, founders: usize, size: usize, flags: &[&str]
 }
 
 /// Adds the member at `index` to the cluster of the others, and starts it.
-async fn join(members: &mut [Member], index: usize) {
+pub(super) async fn join(members: &mut [Member], index: usize) {
     let (client, url) = (members[usize::from(index == 0)].client(), members[index].peer_url.clone());
     let request = pb::MemberAddRequest { peer_ur_ls: vec![url.clone()], is_learner: false };
     until("the member is added", async || {
@@ -59,7 +59,7 @@ async fn join(members: &mut [Member], index: usize) {
 }
 
 /// Removes the member `name` from the cluster of `survivor`.
-async fn remove(survivor: &Member, name: &str) {
+pub(super) async fn remove(survivor: &Member, name: &str) {
     until("the member is removed", async || {
         let Ok(listed) = survivor.client().members().await else { return false };
         let Some(member) = listed.iter().find(|member| member.name == name) else { return true };
@@ -69,14 +69,14 @@ async fn remove(survivor: &Member, name: &str) {
 }
 
 /// Kills `member` and deletes its data. Its next bootstrap listens, as in production.
-fn wipe(member: &mut Member) {
+pub(super) fn wipe(member: &mut Member) {
     member.kill();
     fs::remove_dir_all(&member.data).unwrap();
     member.listens_before_bootstrap = true;
 }
 
 /// Waits for `member` to exit because of `reason`, without having served. Returns its log.
-async fn assert_refused(member: &mut Member, reason: &str) -> String {
+pub(super) async fn assert_refused(member: &mut Member, reason: &str) -> String {
     let (code, log) = member.wait_for_exit().await;
     assert!(code == Some(1) && log.contains(reason) && !log.contains(READY), "{code:?}: {log}");
     log
@@ -337,4 +337,31 @@ async fn an_embedded_second_cluster_serves_nothing_after_the_call_of_a_former_pe
     assert!(client.get("second").await.is_err());
     drop(server);
     assert!(Server::start(config).await.err().unwrap().to_string().contains(SECOND_CLUSTER));
+}
+
+#[tokio::test]
+async fn a_used_force_flag_neither_acts_again_nor_prevents_a_repair() {
+    let root = tempfile::tempdir().unwrap();
+    let mut members = ["a", "b", "c"].map(|name| Member::new(KELSON, root.path(), name).with_flags(&["--self-heal"]));
+    members[0].start_alone();
+    members[0].ready().await;
+    members[0].client().put("first", "v").await;
+    members[0].kill();
+    members[0].environment.push(("ETCD_FORCE_NEW_CLUSTER", "true".to_owned()));
+    members[0].restart();
+    members[0].ready().await;
+    for added in 1..3 {
+        join(&mut members[..=added], added).await;
+    }
+    let cluster = initial_cluster(&members);
+    for is_corrupt in [false, false, true] {
+        members[0].kill();
+        if is_corrupt {
+            fs::write(members[0].data.join("member/log/0000000001.log"), "corrupt").unwrap();
+        }
+        members[0].start(&cluster, "existing");
+        members[0].ready().await;
+        assert_eq!(members[0].client().members().await.unwrap().len(), 3);
+    }
+    assert_replicated(&members, &keys("first")).await;
 }

@@ -10,4 +10,5 @@ mod first_start;
 mod force_new_cluster;
 mod lost_founder;
 pub mod multi_process;
+mod restore;
 mod self_heal;

@@ -221,8 +221,7 @@ async fn survivor_that_cannot_check_a_login_is_not_reported_as_absent() {
         let is_diagnosed = async || {
             let (text, code) = run_kelson("explain", &endpoint, &[&["--command-timeout=1s"], login].concat());
             // The other members may have a quorum, so a forced recovery could split the cluster.
-            let is_misleading =
-                ["absent", "authentication required", "--force-new-cluster"].map(|word| text.contains(word));
+            let is_misleading = ["absent", "authentication required", "--restore-from"].map(|word| text.contains(word));
             text.contains("the member has no leader") && is_misleading == [false; 3] && code == Some(1)
         };
         until("the diagnosis", is_diagnosed).await;

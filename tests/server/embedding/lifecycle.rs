@@ -100,7 +100,7 @@ async fn existing_state_needs_peers_or_data_and_preserves_identity() {
     let data = tempfile::tempdir().unwrap();
     let existing = || Config { initial_cluster_state: ClusterState::Existing, ..on_disk(data.path()) };
     let refusal = Server::start(existing()).await.err().expect("there is nothing to join").to_string();
-    assert!(refusal.contains("--initial-cluster-state=existing") && refusal.contains("snapshot restore"), "{refusal}");
+    assert!(refusal.contains("--initial-cluster-state=existing") && refusal.contains("--restore-from"), "{refusal}");
 
     let member = TestServer::start_with(on_disk(data.path())).await;
     member.put("k", "v").await;

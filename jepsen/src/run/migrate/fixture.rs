@@ -281,7 +281,7 @@ impl Fixture {
             let mut arguments = vec!["snapshot".into(), "restore".into(), file.clone()];
             arguments.extend(member.directory_flags());
             arguments.push(format!("--initial-cluster={}", member.launch.initial_cluster));
-            arguments.extend(is_replica.then(|| "--replica".to_owned()));
+            arguments.push(if is_replica { "--replica" } else { "--bump-revision=0" }.to_owned());
             self.run(&arguments).await?;
         }
         Ok(())

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use kelson::Config;
 use kelson::config::Parsed;
 use kelson::internal::backup::read::Workspace;
-use kelson::internal::bootstrap::replayed_restore;
+use kelson::internal::bootstrap::{replayed_restore, revision_bump};
 use kelson::restore::{self, Restored, Source};
 
 use super::backups::replay;
@@ -135,13 +135,15 @@ pub fn run(matches: &Matches) -> Result<String, CommandError> {
         return Ok(format_summary(&restore(&config, &source, is_replica)?));
     };
     let mut restore_point = String::new();
-    let restored = replayed_restore::restore(&config, source.bump_revision, is_replica, |files| {
+    let restored = replayed_restore::restore(&config, is_replica, |files| {
         let workspace = Workspace::new(files.clone(), files.path());
         let replayed = replay(from, matches.value("at"), &config.encryption, workspace)?;
         restore_point = replayed.to_string();
         let state = replayed.state.into_loaded();
         single_member::reject_split(matches, || state.applied_state.membership.nodes().count() > 1)?;
-        Ok((state, replayed.highest_revision))
+        let default = || revision_bump::default_amount(&config, state.store.revision(), replayed.highest_revision);
+        let bump = source.bump_revision.unwrap_or_else(default);
+        Ok((state, bump))
     });
     let restored = restored.map_err(CommandError::failed)?;
     Ok(format!("Found {restore_point}\n{}", format_summary(&restored)))

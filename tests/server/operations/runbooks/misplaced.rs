@@ -61,7 +61,7 @@ async fn an_unreadable_nested_member_directory_is_refused() {
 }
 
 #[tokio::test]
-async fn an_empty_start_warns_of_a_member_nearby() {
+async fn a_member_nearby_forbids_an_empty_start() {
     let dirs = MemberDirs::new().with_snapshot().await;
     dirs.sh("mkdir -p e f/member g/member; cp -a d e; cp -a d f/member; cp -a d/member g/member/old
         cp -a d h; cp -a d i; mkdir -p j/member k; cp -a d/member j/member/damaged-copy; cp -a d/member k/damaged-1
@@ -74,11 +74,10 @@ async fn an_empty_start_warns_of_a_member_nearby() {
         ("j", "j/member/damaged-copy"),
         ("k", "k/damaged-1"),
         ("h/data", "h/member"),
-        ("i/member/state", "i/member\""),
+        ("i/member/state", "i/member holds"),
     ] {
-        let member = Member::on_data_dir(KELSON, dirs.path(data)).started().await;
-        let log = member.log();
-        assert!(log.lines().any(|line| line.contains("warn") && line.contains(found)), "{log}");
+        let log = Member::on_data_dir(KELSON, dirs.path(data)).start_failure().await;
+        assert!(log.lines().any(|line| line.contains("refusing to bootstrap") && line.contains(found)), "{log}");
     }
 }
 

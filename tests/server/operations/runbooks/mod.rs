@@ -70,10 +70,12 @@ impl MemberDirs {
         self.scratch.0.path().join(name)
     }
 
-    /// `--migrate-from-etcd` is always set, as in the kubeadm manifest.
+    /// `--migrate-from-etcd-if-present` is always set, as in the kubeadm manifest.
     fn config(&self) -> Config {
         let (data_dir, wal_dir) = (Some(self.path(self.data)), self.wal.map(|wal| self.path(wal)));
-        Config { data_dir, wal_dir, migrate_from_etcd: true, ..Config::for_test() }
+        let mut config = Config { data_dir, wal_dir, migrate_from_etcd: true, ..Config::for_test() };
+        config.startup_mut().is_import_optional = true;
+        config
     }
 
     /// Starts the member, checks the value of `k`, sets it to `next`, and stops.
@@ -408,9 +410,10 @@ async fn every_member_has_a_placeholder_database_that_is_no_backup() {
 #[tokio::test]
 async fn an_import_from_the_wrong_level_of_the_directory_is_refused() {
     let mut dirs = MemberDirs::from_fixture("etcd");
-    for data in ["d/member/snap", "d/member/wal", "."] {
+    let inside = "--migrate-from-etcd imported nothing";
+    for (data, reason) in [("d/member/snap", inside), ("d/member/wal", inside), (".", "holds a member's files")] {
         dirs.data = data;
-        dirs.assert_refuses("--migrate-from-etcd imported nothing").await;
+        dirs.assert_refuses(reason).await;
     }
 }
 

@@ -10,7 +10,7 @@ use super::oracle::{Expect, Outcome};
 use super::report::{Failure, Kind, Result};
 use super::tree::{self, Tree};
 
-const MIGRATE: &str = "--migrate-from-etcd";
+const MIGRATE: &str = "--migrate-from-etcd-if-present";
 /// etcd serves requests before it handles SIGTERM, so an early graceful stop can act as a kill.
 const ETCD_RESTARTS_MAX: usize = 3;
 

@@ -1,5 +1,5 @@
-//! Read-only access to the data directory of a stopped member, for `inspect`, `verify`, `export`
-//! and `recover`. Nothing is written there, so the directory may be on a read-only mount.
+//! Read-only access to the data directory of a stopped member, for `inspect`, `verify`, `export`,
+//! `recover` and `cluster_restore`. Nothing is written there, so the directory may be on a read-only mount.
 //!
 //! The records of the replayed WAL, and the converted state of an earlier release, go to a temporary
 //! directory. The index is never opened.
@@ -8,8 +8,8 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use super::{Base, Purpose, Survey, SurveyOptions};
 use crate::base::clock::Clock;
-use crate::bootstrap::recover::{self, Base, Purpose, Survey, SurveyOptions};
 use crate::bootstrap::{Error, etcd_lineage};
 use crate::config::Encryption;
 use crate::persist::applied_state::LoadedState;
@@ -23,19 +23,19 @@ use crate::storage::fs::{Disk, ReadOnlyDisk, RealDisk};
 use crate::storage::wal::{self, Wal, WalOptions};
 
 /// Returns a view of the real disk that rejects all writes.
-pub(super) fn read_only_disk() -> Arc<dyn Disk> {
+pub(crate) fn read_only_disk() -> Arc<dyn Disk> {
     Arc::new(ReadOnlyDisk(Arc::new(RealDisk)))
 }
 
 /// A stopped member. No member can start on its directory while this exists.
-pub(super) struct StoppedMember {
+pub(crate) struct StoppedMember {
     pub dir: DataDir,
     /// The temporary files. The states that use them keep them alive.
     pub files: Arc<DataFiles>,
 }
 
 /// The state of a stopped member at the end of its WAL.
-pub(super) struct ReplayedState {
+pub(crate) struct ReplayedState {
     pub state: LoadedState,
     pub wal: Arc<Wal>,
     /// The last entry of the stored state on which the WAL was replayed.
@@ -45,12 +45,21 @@ pub(super) struct ReplayedState {
 impl StoppedMember {
     /// Opens a data directory. Temporary files go to the system's temporary directory.
     pub fn open(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Result<Self, String> {
+        Self::open_in(&std::env::temp_dir(), dir, wal_dir, encryption)
+    }
+
+    /// Like [`StoppedMember::open`], with the temporary files in `temp_dir`.
+    pub fn open_in(
+        temp_dir: &Path,
+        dir: &Path,
+        wal_dir: Option<&Path>,
+        encryption: &Encryption,
+    ) -> Result<Self, String> {
         let dir = DataDir::open_read_only(read_only_disk(), dir, wal_dir);
         let dir = dir.and_then(|dir| dir.unlock(&encryption.for_reading())).map_err(|error| error.to_string())?;
         etcd_lineage::check(&dir).map_err(|error| error.to_string())?;
-        let files = DataFiles::temporary_in(&std::env::temp_dir()).map_err(|error| {
-            format!("cannot create a directory in {}: {error}; set TMPDIR", std::env::temp_dir().display())
-        })?;
+        let files = DataFiles::temporary_in(temp_dir)
+            .map_err(|error| format!("cannot create a directory in {}: {error}; set TMPDIR", temp_dir.display()))?;
         Ok(Self { dir, files })
     }
 
@@ -60,7 +69,7 @@ impl StoppedMember {
         WalOptions {
             must_exist: true,
             indexed_scan_min_bytes,
-            watermark: Some(recover::watermark_path(&self.dir)),
+            watermark: Some(super::watermark_path(&self.dir)),
             cipher: self.dir.cipher().cloned(),
             ..WalOptions::new(Clock::system())
         }
@@ -69,7 +78,7 @@ impl StoppedMember {
     /// Runs the read-only checks of startup recovery.
     pub fn survey(&self, purpose: Purpose) -> Result<Survey, Error> {
         let options = SurveyOptions { purpose, temp_dir: self.files.path(), compresses_encrypted: false };
-        recover::survey(&self.dir, self.wal_options(Some(wal::INDEXED_SCAN_MIN_BYTES)), options)
+        super::survey(&self.dir, self.wal_options(Some(wal::INDEXED_SCAN_MIN_BYTES)), options)
     }
 
     /// Loads the state and applies the whole WAL, including entries not known to be committed.
@@ -115,7 +124,7 @@ impl StoppedMember {
         }
         if dir.checkpoint_dir().exists() {
             let checkpoint = Checkpoint {
-                options: recover::backend_options(dir, dir.checkpoint_dir()),
+                options: super::backend_options(dir, dir.checkpoint_dir()),
                 temp_dir: self.files.path().to_owned(),
             };
             if let Some(old) = OldState::from_checkpoint(checkpoint).transpose() {
