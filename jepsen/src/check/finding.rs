@@ -174,6 +174,7 @@ impl Finding {
             "permissions" => "linearizable authorization",
             "members" => "election safety",
             "migration" => "continuity across a cutover",
+            "recovery" => "one history, unique revisions",
             "once" => "exactly-once writes",
             "pairs" => "each change before each rebuild",
             "calm" => "leader stability",

@@ -3,7 +3,7 @@
 use super::finding::{Finding, Judgement};
 use super::{
     api, append, calm, context, counterexample, lease, liveness, lock, members, migration, once, pairs, permissions,
-    reflector, revisions, search, served, set, support, totals, watch, wr,
+    recovery, reflector, revisions, search, served, set, support, totals, watch, wr,
 };
 use crate::decoded::Value;
 use crate::history::files::History;
@@ -17,6 +17,9 @@ use crate::workload::Kind;
 pub fn judge(history: &History) -> Vec<Finding> {
     if history.plan.workload == migration::WORKLOAD {
         return migration::judge(history);
+    }
+    if history.plan.workload == recovery::WORKLOAD {
+        return recovery::judge(history);
     }
     let (log, disagreements) = history.log();
     let ops = &history.ops[..];

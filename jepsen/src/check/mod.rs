@@ -23,6 +23,7 @@ pub mod once;
 pub mod order;
 pub mod pairs;
 pub mod permissions;
+pub mod recovery;
 pub mod reflector;
 pub mod revisions;
 pub mod search;

@@ -1,6 +1,7 @@
 //! Legend of the HTML report: the colour of each fault and the property that each checker verifies.
 
 use crate::check::migration::{CUTOVER, FAILOVER, FENCED};
+use crate::check::recovery::RESTORE;
 use crate::nemesis::schedule::{FaultCategory, Kind};
 
 /// Explains the fault bands in the charts.
@@ -16,7 +17,7 @@ pub fn color(fault: &str) -> &'static str {
         Some(FaultCategory::Network) => "#c8e1ff",
         Some(FaultCategory::Operators) => "#d8dee4",
         None if fault.starts_with("kill-") => "#ffd8b5",
-        None if [CUTOVER, FAILOVER, FENCED].contains(&fault) => "#d8dee4",
+        None if [CUTOVER, FAILOVER, FENCED, RESTORE].contains(&fault) => "#d8dee4",
         None => "#ffb3b8",
     }
 }
@@ -35,6 +36,7 @@ pub fn meaning(checker: &str) -> &'static str {
              hashes."
         }
         "migration" => "The clients changed sides under load, and no resumed watch skipped a write.",
+        "recovery" => "No client saw an empty or second history, and no revision had two contents.",
         "once" => "A put that is in flight during a leader change takes effect at most once, and once if acknowledged.",
         "pairs" => "Every kind of change was read back after every way of rebuilding a member's state.",
         "calm" => "Elections happen only near a fault that can depose the leader, or while the host is overloaded.",
