@@ -110,6 +110,17 @@ pub struct Launch {
     pub pipes_log: bool,
 }
 
+impl Launch {
+    /// Returns the flags with which a tool creates this member's data directory at `data_dir`.
+    pub fn directory_flags(&self, data_dir: &Path) -> Vec<String> {
+        vec![
+            format!("--data-dir={}", data_dir.display()),
+            format!("--name={}", self.name),
+            format!("--initial-advertise-peer-urls={}", self.peer_url),
+        ]
+    }
+}
+
 /// The reason that a server did not become ready.
 #[derive(Debug, thiserror::Error)]
 pub enum NotReady {

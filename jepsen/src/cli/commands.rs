@@ -82,7 +82,7 @@ pub enum Command {
         run: RunArgs,
     },
     /// Run a suite of cluster tests with faults: `smoke` (about 15 minutes), `nightly` (two hours),
-    /// `pressure` (about ten minutes) or `endurance` (for --time)
+    /// `pressure` or `recovery` (about ten minutes each), or `endurance` (for --time)
     #[command(after_help = SUITE_EXAMPLES)]
     Suite {
         /// The suite to run
@@ -91,7 +91,7 @@ pub enum Command {
         #[command(flatten)]
         target: TargetArgs,
         /// Run only these entries of smoke or nightly: printed numbers, workloads or `pipelined`.
-        /// For pressure: printed names, or `short`
+        /// For pressure: printed names, or `short`. For recovery: prefixes of printed names
         #[arg(long, value_delimiter = ',')]
         only: Vec<String>,
         /// Use mutual TLS for client and peer connections
@@ -278,6 +278,8 @@ pub enum SuiteName {
     Nightly,
     /// Members with 256 MiB of memory and small disks, and a store that fills 70% of either
     Pressure,
+    /// Wipes of the members of grown clusters, and every way to restore them
+    Recovery,
     /// Cycle through all workloads and faults for `--time`; resumes after any runs in `--out`
     Endurance,
 }

@@ -30,6 +30,7 @@ pub const SUITE_EXAMPLES: &str = "Examples:
   jepsen suite smoke --only 3,lease
   jepsen suite nightly --target etcd
   jepsen suite pressure --only readers,garbage
+  jepsen suite recovery --only wipe,setting-survivor --seed 3
   jepsen suite endurance --time 90m --members 3,5 --seed 7 --out runs/endurance-7
   jepsen suite endurance --time 8h --out runs/endurance-7      # resume after the stored runs
 

@@ -15,7 +15,7 @@ use jepsen::nemesis::impostor;
 use jepsen::nemesis::schedule::Kind as Nemesis;
 use jepsen::report::Verdict;
 use jepsen::run::faults::FaultScenario;
-use jepsen::run::{crash, endurance, faults, migrate, pressure, prove, repair, suite};
+use jepsen::run::{crash, endurance, faults, migrate, pressure, prove, recovery, repair, suite};
 use jepsen::siege::{self, Attack};
 use jepsen::target::Template;
 
@@ -67,6 +67,10 @@ pub async fn run(command: Command) -> anyhow::Result<Verdict> {
                 SuiteName::Nightly => suite::Suite::Nightly,
                 SuiteName::Pressure => {
                     return pressure::run(pressure::Options { template, only, seed, each, out }).await;
+                }
+                SuiteName::Recovery => {
+                    anyhow::ensure!(each.is_none(), "--each does not apply to the recovery suite");
+                    return recovery::run(recovery::Options { template, only, seed, out }).await;
                 }
                 SuiteName::Endurance => {
                     let mut supported = supported(&template);

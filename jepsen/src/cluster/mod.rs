@@ -87,12 +87,14 @@ struct Machine {
     dir: tempfile::TempDir,
     /// True if the member joins an existing cluster when it starts.
     joins: bool,
+    /// The members in its `--initial-cluster`, if they are not the initial ones.
+    initial_members: Option<Vec<u32>>,
     /// True if an exit is expected, for example during a disk fault.
     may_exit: bool,
     /// The member's `--leader-priority`.
     priority: Option<u64>,
     /// Flags that override the template's.
-    flags: Vec<&'static str>,
+    flags: Vec<String>,
 }
 
 /// The members and their network.
@@ -140,6 +142,7 @@ impl Cluster {
                 fs,
                 dir,
                 joins: false,
+                initial_members: None,
                 may_exit: false,
                 priority: None,
                 flags: Vec::new(),
@@ -284,6 +287,17 @@ impl Cluster {
         self.run_dir.join(&clock_name(member))
     }
 
+    /// Returns the flags with which a tool creates a member's data directory.
+    pub fn directory_flags(&self, member: u32) -> Vec<String> {
+        let machine = self.machine(member).lock();
+        self.launch(member, &machine).directory_flags(&machine.dir.path().join("data"))
+    }
+
+    /// Returns the value of a member's `--initial-cluster`.
+    pub fn initial_cluster(&self, member: u32) -> String {
+        self.launch(member, &self.machine(member).lock()).initial_cluster
+    }
+
     fn launch(&self, member: u32, machine: &Machine) -> Launch {
         let name = |member: u32| format!("m{member}");
         let named = |one| format!("{}={}", name(one), self.peer_url(one));
@@ -310,7 +324,9 @@ impl Cluster {
         if self.has_low_limits {
             inside.extend(["prlimit", FILES_MAX, "--"].map(str::to_owned));
         }
-        let mut arguments: Vec<_> = machine.flags.iter().map(|flag| (*flag).to_owned()).collect();
+        let initial_members =
+            machine.initial_members.clone().unwrap_or_else(|| (0..self.size().max(member + 1)).collect());
+        let mut arguments = machine.flags.clone();
         arguments.extend(machine.priority.map(|priority| format!("--leader-priority={priority}")));
         arguments.extend((member == self.spare()).then(|| "--spare".to_owned()));
         Launch {
@@ -318,7 +334,7 @@ impl Cluster {
             client_url: self.url(member),
             peer_url: self.peer_url(member),
             listen_urls: Some((self.with_scheme(&clients), self.with_scheme(&peers))),
-            initial_cluster: (0..self.size().max(member + 1)).map(named).collect::<Vec<_>>().join(","),
+            initial_cluster: initial_members.into_iter().map(named).collect::<Vec<_>>().join(","),
             joins: machine.joins,
             arguments,
             inside,
@@ -455,8 +471,18 @@ impl Cluster {
     }
 
     /// Sets the flags that override the template's from the member's next start on.
-    pub fn set_flags(&self, member: u32, flags: Vec<&'static str>) {
-        self.machine(member).lock().flags = flags;
+    pub fn set_flags(&self, member: u32, flags: Vec<impl Into<String>>) {
+        self.machine(member).lock().flags = flags.into_iter().map(Into::into).collect();
+    }
+
+    /// Sets the members in a member's `--initial-cluster` from its next start on.
+    pub fn set_initial_cluster(&self, member: u32, members: Vec<u32>) {
+        self.machine(member).lock().initial_members = Some(members);
+    }
+
+    /// Sets whether a member starts with `--initial-cluster-state=existing`.
+    pub fn set_joins(&self, member: u32, joins: bool) {
+        self.machine(member).lock().joins = joins;
     }
 
     /// Sets whether the member is allowed to exit.
@@ -467,25 +493,32 @@ impl Cluster {
     /// Kills a member and deletes its data. On its next start it joins the existing cluster. A
     /// self-healing member has to do so with unchanged flags.
     pub fn wipe(&self, member: u32) -> io::Result<()> {
-        self.kill(member)?;
-        let mut machine = self.machine(member).lock();
-        let data = machine.dir.path().join("data");
-        std::fs::remove_dir_all(&data)?;
-        std::fs::create_dir(&data)?;
-        std::fs::File::open(machine.dir.path())?.sync_all()?;
-        machine.joins = !self.template.self_heals();
+        self.erase(member)?;
+        self.set_joins(member, !self.template.self_heals());
         Ok(())
     }
 
+    /// Kills a member and deletes its data, without changing its flags.
+    pub fn erase(&self, member: u32) -> io::Result<()> {
+        self.kill(member)?;
+        let machine = self.machine(member).lock();
+        let data = machine.dir.path().join("data");
+        std::fs::remove_dir_all(&data)?;
+        std::fs::create_dir(&data)?;
+        std::fs::File::open(machine.dir.path())?.sync_all()
+    }
+
     /// Kills a member and exchanges its data directory for a second one, which is empty at first.
-    pub fn swap_disk(&self, member: u32) -> io::Result<()> {
+    /// Returns the new path of the former directory.
+    pub fn swap_disk(&self, member: u32) -> io::Result<PathBuf> {
         self.kill(member)?;
         let machine = self.machine(member).lock();
         let [data, second, moving] = ["data", "second", "moving"].map(|name| machine.dir.path().join(name));
         std::fs::create_dir_all(&second)?;
         std::fs::rename(&data, &moving)?;
         std::fs::rename(&second, &data)?;
-        std::fs::rename(&moving, &second)
+        std::fs::rename(&moving, &second)?;
+        Ok(second)
     }
 
     /// Kills a member and starts it with this `--leader-priority`, or without the flag.
@@ -510,6 +543,11 @@ impl Cluster {
             }
         }
         all
+    }
+
+    /// Returns true if a member has exited and has not been reaped.
+    pub fn has_exited(&self, member: u32) -> bool {
+        self.machine(member).lock().server.as_mut().is_some_and(|server| matches!(server.ended(), Ok(Some(_))))
     }
 
     /// Reaps a member after an expected exit and returns its exit status.

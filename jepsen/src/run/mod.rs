@@ -12,6 +12,7 @@ mod monitor;
 pub mod operator;
 pub mod pressure;
 pub mod prove;
+pub mod recovery;
 pub mod repair;
 pub mod shrink;
 pub mod single_member;

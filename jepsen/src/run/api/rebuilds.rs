@@ -127,7 +127,7 @@ impl Run {
         self.announce("large state: deleting it");
         self.play(Scenario::Shrink).await?;
         let Some(cluster) = self.cluster.clone() else { return self.verify_all("deleting the large state").await };
-        (0..self.nodes).for_each(|member| cluster.set_flags(member, Vec::new()));
+        (0..self.nodes).for_each(|member| cluster.set_flags(member, Vec::<String>::new()));
         self.step("no lease grant", &[], async |driver| driver.start_expiry(WAIT_MAX).await).await?;
         self.restart_all(&cluster, crash_kind(&cluster)).await?;
         (0..self.nodes).try_for_each(|member| self.check_unrepaired(&cluster, member))

@@ -40,11 +40,7 @@ impl Member {
 
     /// Returns the flags with which a tool creates this member's data directory.
     pub fn directory_flags(&self) -> Vec<String> {
-        vec![
-            format!("--data-dir={}", self.data_dir.display()),
-            format!("--name={}", self.launch.name),
-            format!("--initial-advertise-peer-urls={}", self.launch.peer_url),
-        ]
+        self.launch.directory_flags(&self.data_dir)
     }
 }
 

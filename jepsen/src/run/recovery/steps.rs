@@ -1,0 +1,255 @@
+//! Carries out the steps of a recovery run.
+
+use std::time::{Duration, Instant};
+
+use super::fixture::Fixture;
+use super::plans::{Source, Step};
+use crate::check::recovery::{RESTORE, WIPE};
+use crate::target::ServerFailed;
+
+const SNAPSHOT_FILE: &str = "snapshot.db";
+/// A member that has logged its start, and for this long neither serves nor exits, counts as waiting.
+const OBSERVATION_TIME: Duration = Duration::from_secs(20);
+/// Number of times that a wiped member is started, as by a supervisor.
+const WIPED_STARTS: u32 = 2;
+/// Number of kills while the members carry out `--restore-from`.
+const KILLS: u32 = 6;
+/// Upper bound of the delay before a start, and of the wait for a log line before a kill.
+const DELAY_MS_MAX: u64 = 1500;
+/// Upper bound of the number of log writes after which a member is killed.
+const LOG_WRITES_MAX: u64 = 8;
+
+/// Carries out one step. If members serve afterwards, the clients then write and watch.
+pub async fn perform(fixture: &mut Fixture, step: Step) -> anyhow::Result<()> {
+    let (members, survivor) = (fixture.members(), fixture.survivor);
+    match step {
+        Step::Save => {
+            let member = fixture.serving[0];
+            fixture.point = fixture.revision(member).await?;
+            let client = &fixture.connections[member as usize].client;
+            let snapshot = fixture.wait_for("a snapshot", async || client.snapshot().await.ok()).await?;
+            std::fs::write(fixture.temporary(SNAPSHOT_FILE), snapshot)?;
+        }
+        Step::StopBackups => {
+            members.iter().for_each(|member| fixture.cluster.set_flags(*member, Vec::<String>::new()));
+            fixture.is_backing_up = false;
+            restart(fixture)?;
+        }
+        Step::Lag => {
+            fixture.point = fixture.revision(survivor).await?;
+            // A member's WAL can be behind its reads, and records a commit only with later entries.
+            fixture.exercise().await?;
+            fixture.kill(survivor)?;
+        }
+        Step::LoseAll => lose(fixture, |_| true)?,
+        Step::LoseOthers => lose(fixture, |member| member != survivor)?,
+        Step::LoseOne => lose(fixture, |member| member == (survivor + 1) % members.len() as u32)?,
+        Step::Wipe(member) => wipe(fixture, &[member]).await?,
+        Step::WipeAll => wipe(fixture, &members).await?,
+        Step::Restart => restart(fixture)?,
+        Step::StaleSetting(source) => {
+            give_setting(fixture, source).await?;
+            members.iter().try_for_each(|member| fixture.cluster.start(*member))?;
+            observe(fixture, &members).await?;
+            fixture.kill_all()?;
+        }
+        Step::RestoreCommand(source, size) => {
+            restore(fixture, async |fixture| run_restore(fixture, source, (0..size).collect()).await).await?;
+        }
+        Step::Recover => restore(fixture, run_recover).await?,
+        Step::ForceNewCluster => {
+            restore(fixture, async |fixture| start_survivor(fixture, "--force-new-cluster")).await?;
+        }
+        Step::RestoreWhenEmpty => {
+            restore(fixture, async |fixture| start_survivor(fixture, "--restore-when-empty")).await?;
+        }
+        Step::RestoreSetting(source) => {
+            restore(fixture, async |fixture| {
+                give_setting(fixture, source).await?;
+                start_with_kills(fixture).await
+            })
+            .await?;
+        }
+    }
+    if fixture.serving.is_empty() { Ok(()) } else { fixture.exercise().await }
+}
+
+fn restart(fixture: &mut Fixture) -> anyhow::Result<()> {
+    let members = fixture.serving.clone();
+    fixture.kill_all()?;
+    fixture.start(members)
+}
+
+fn lose(fixture: &mut Fixture, is_lost: impl Fn(u32) -> bool) -> anyhow::Result<()> {
+    fixture.kill_all()?;
+    let mut lost = fixture.members().into_iter().filter(|member| is_lost(*member));
+    Ok(lost.try_for_each(|member| fixture.cluster.erase(member))?)
+}
+
+/// Starts members without their data. They may exit, wait or serve; the checker judges what they serve.
+async fn wipe(fixture: &mut Fixture, members: &[u32]) -> anyhow::Result<()> {
+    let window = fixture.windows.open(WIPE, members);
+    for &member in members {
+        fixture.kill(member)?;
+        fixture.cluster.erase(member)?;
+        fixture.cluster.may_exit(member, true);
+    }
+    let mut outcomes = Vec::new();
+    for _ in 0..WIPED_STARTS {
+        members.iter().try_for_each(|member| fixture.cluster.start(*member))?;
+        outcomes = observe(fixture, members).await?;
+        if members.iter().all(|member| fixture.cluster.pid(*member).is_some()) {
+            break;
+        }
+    }
+    for &member in members {
+        fixture.kill(member)?;
+        fixture.cluster.may_exit(member, false);
+    }
+    close(fixture, window, outcomes.join("; "), members.len() as u64);
+    Ok(())
+}
+
+/// Waits until each member has exited, serves or counts as waiting, and describes these outcomes.
+async fn observe(fixture: &Fixture, members: &[u32]) -> anyhow::Result<Vec<String>> {
+    for &member in members {
+        fixture.wait_for("a log line", async || (!fixture.cluster.tail(member).is_empty()).then_some(())).await?;
+    }
+    let started = Instant::now();
+    let mut outcomes = Vec::new();
+    for &member in members {
+        let connection = &fixture.connections[member as usize];
+        let outcome = async || {
+            if fixture.cluster.has_exited(member) {
+                Some("refuses to start")
+            } else if connection.list().await.is_some() && connection.put().await.is_some() {
+                Some("serves")
+            } else {
+                (started.elapsed() > OBSERVATION_TIME).then_some("waits")
+            }
+        };
+        let outcome = fixture.wait_for("the outcome of a start", outcome).await?;
+        let log = fixture.cluster.tail(member);
+        if fixture.cluster.take_exit_status(member).is_some() {
+            // An exit with an external cause, such as a port in use, is no refusal.
+            let error = ServerFailed::from_log(format!("member {member} could not start: {log}"), &log);
+            error.downcast::<ServerFailed>()?;
+        }
+        outcomes.push(format!("member {member} {outcome}: {}", log.lines().last().unwrap_or_default()));
+    }
+    Ok(outcomes)
+}
+
+/// Records a restore as a fault window, which ends when the members serve. `begin` describes its work.
+async fn restore(
+    fixture: &mut Fixture,
+    begin: impl AsyncFnOnce(&mut Fixture) -> anyhow::Result<String>,
+) -> anyhow::Result<()> {
+    let window = fixture.windows.open(RESTORE, &fixture.members());
+    let work = begin(fixture).await?;
+    fixture.await_serving().await?;
+    let (point, revision) = (fixture.point, fixture.revision(fixture.serving[0]).await?);
+    close(fixture, window, format!("{work}; from revision {point} to {revision}"), point.unsigned_abs());
+    Ok(())
+}
+
+fn close(fixture: &Fixture, window: usize, evidence: String, effect: u64) {
+    println!("    {evidence}");
+    fixture.windows.close_with(window, evidence, effect);
+}
+
+fn start_survivor(fixture: &mut Fixture, flag: &str) -> anyhow::Result<String> {
+    fixture.configure(vec![flag.into()]);
+    fixture.start(vec![fixture.survivor])?;
+    Ok(format!("started member {} with {flag}", fixture.survivor))
+}
+
+/// Returns the path of a source that is stored, and the revision that selects a state in it.
+fn locate(fixture: &Fixture, source: Source) -> (String, Option<i64>) {
+    match source {
+        Source::Snapshot | Source::LiveServer => (fixture.temporary(SNAPSHOT_FILE).display().to_string(), None),
+        Source::Backups => (fixture.backups(), None),
+        Source::BackupsAtPoint => (fixture.backups(), Some(fixture.point)),
+        Source::Survivor => ("survivor".into(), None),
+    }
+}
+
+/// Creates the data directory of one member of a new cluster. `command` names the tool and its source.
+async fn create_member(fixture: &Fixture, member: u32, members: &[u32], command: &[String]) -> anyhow::Result<()> {
+    fixture.cluster.set_initial_cluster(member, members.to_vec());
+    let initial_cluster = format!("--initial-cluster={}", fixture.cluster.initial_cluster(member));
+    fixture.run(&[command, &fixture.cluster.directory_flags(member), &[initial_cluster]].concat()).await
+}
+
+async fn run_restore(fixture: &mut Fixture, source: Source, members: Vec<u32>) -> anyhow::Result<String> {
+    let (path, revision) = locate(fixture, source);
+    let mut command = match source {
+        Source::Snapshot => vec!["snapshot".into(), "restore".into(), path],
+        _ => vec!["restore".into(), format!("--from={path}")],
+    };
+    command.extend(revision.map(|revision| format!("--at={revision}")));
+    for &member in &members {
+        create_member(fixture, member, &members, &command).await?;
+    }
+    fixture.configure(Vec::new());
+    fixture.start(members)?;
+    Ok(format!("restored members {:?}", fixture.serving))
+}
+
+async fn run_recover(fixture: &mut Fixture) -> anyhow::Result<String> {
+    let survivor = fixture.survivor;
+    let old = fixture.cluster.swap_disk(survivor)?.display().to_string();
+    fixture.run(&[vec!["recover".into(), old], fixture.cluster.directory_flags(survivor)].concat()).await?;
+    fixture.cluster.set_initial_cluster(survivor, vec![survivor]);
+    fixture.start(vec![survivor])?;
+    Ok(format!("recovered member {survivor}"))
+}
+
+/// Gives every member the same `--restore-from` and the full `--initial-cluster`.
+async fn give_setting(fixture: &mut Fixture, source: Source) -> anyhow::Result<()> {
+    let (mut location, revision) = locate(fixture, source);
+    if source == Source::LiveServer {
+        let machine = fixture.plan.members;
+        // This spelling keeps the snapshot's revision, as etcd does.
+        let command = ["utl".into(), "snapshot".into(), "restore".into(), location];
+        create_member(fixture, machine, &[machine], &command).await?;
+        fixture.cluster.start(machine)?;
+        fixture.wait_for("the source", async || fixture.cluster.answers(machine).await.then_some(())).await?;
+        location = fixture.cluster.url(machine);
+    }
+    let mut flags = vec![format!("--restore-from={location}")];
+    flags.extend(revision.map(|revision| format!("--restore-at={revision}")));
+    flags.extend((fixture.settings > 0).then(|| format!("--restore-id=again-{}", fixture.settings)));
+    fixture.settings += 1;
+    fixture.configure(flags);
+    fixture.members().into_iter().for_each(|member| fixture.cluster.set_initial_cluster(member, fixture.members()));
+    Ok(())
+}
+
+/// Starts all members in a random order, and then kills and restarts random ones. Each kill follows a
+/// write to the member's log, so that it hits a step of the recovery at any speed of the host.
+async fn start_with_kills(fixture: &mut Fixture) -> anyhow::Result<String> {
+    let mut order = fixture.members();
+    order.sort_by_cached_key(|_| fixture.rng.bits());
+    for &member in &order {
+        tokio::time::sleep(Duration::from_millis(fixture.rng.below(DELAY_MS_MAX))).await;
+        fixture.cluster.start(member)?;
+    }
+    let mut killed = Vec::new();
+    for _ in 0..KILLS {
+        let member = *fixture.rng.pick(&order);
+        let log = fixture.cluster.log(member);
+        let deadline = Instant::now() + Duration::from_millis(DELAY_MS_MAX);
+        for _ in 0..fixture.rng.between(1, LOG_WRITES_MAX) {
+            let length = log.metadata()?.len();
+            while log.metadata()?.len() == length && Instant::now() < deadline {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        }
+        fixture.kill(member)?;
+        fixture.cluster.start(member)?;
+        killed.push(member);
+    }
+    fixture.serving = fixture.members();
+    Ok(format!("started members {order:?}, and killed {killed:?}"))
+}
