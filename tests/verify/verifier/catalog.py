@@ -135,6 +135,15 @@ SUITES = (
         timeout_minutes=90,
     ),
     Suite(
+        "recovery", "faults",
+        "After [wipes and restores](../../jepsen/README.md#the-recovery-suite) of grown clusters, no client sees an "
+        "empty or second history, and no revision has two contents.",
+        formats.SCENARIOS, (tools.JEPSEN,),
+        full=" && ".join(jepsen(f"suite recovery --seed {seed}") for seed in range(5)),
+        quick=jepsen("suite recovery --only wipe-first,snapshot-three,force-new-cluster,setting-survivor"),
+        timeout_minutes=120,
+    ),
+    Suite(
         "operator", "faults",
         "After files are copied, moved, deleted or restored, a member serves every acknowledged write or refuses "
         "to start.",
