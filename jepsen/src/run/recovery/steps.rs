@@ -10,10 +10,10 @@ use crate::target::ServerFailed;
 const SNAPSHOT_FILE: &str = "snapshot.db";
 /// A member that has logged its start, and for this long neither serves nor exits, counts as waiting.
 const OBSERVATION_TIME: Duration = Duration::from_secs(20);
-/// Number of times that a wiped member is started, as by a supervisor.
-const WIPED_STARTS: u32 = 2;
+/// Number of times that a member is started if it refuses, as by a supervisor.
+const START_ATTEMPTS: u32 = 2;
 /// Number of kills while the members carry out `--restore-from`.
-const KILLS: u32 = 6;
+const KILLS: u32 = 10;
 /// Upper bound of the delay before a start, and of the wait for a log line before a kill.
 const DELAY_MS_MAX: u64 = 1500;
 /// Upper bound of the number of log writes after which a member is killed.
@@ -49,9 +49,7 @@ pub async fn perform(fixture: &mut Fixture, step: Step) -> anyhow::Result<()> {
         Step::Restart => restart(fixture)?,
         Step::StaleSetting(source) => {
             give_setting(fixture, source).await?;
-            members.iter().try_for_each(|member| fixture.cluster.start(*member))?;
-            observe(fixture, &members).await?;
-            fixture.kill_all()?;
+            attempt_start(fixture, &members).await?;
         }
         Step::RestoreCommand(source, size) => {
             restore(fixture, async |fixture| run_restore(fixture, source, (0..size).collect()).await).await?;
@@ -86,16 +84,23 @@ fn lose(fixture: &mut Fixture, is_lost: impl Fn(u32) -> bool) -> anyhow::Result<
     Ok(lost.try_for_each(|member| fixture.cluster.erase(member))?)
 }
 
-/// Starts members without their data. They may exit, wait or serve; the checker judges what they serve.
 async fn wipe(fixture: &mut Fixture, members: &[u32]) -> anyhow::Result<()> {
     let window = fixture.windows.open(WIPE, members);
     for &member in members {
         fixture.kill(member)?;
         fixture.cluster.erase(member)?;
-        fixture.cluster.may_exit(member, true);
     }
+    let outcomes = attempt_start(fixture, members).await?;
+    fixture.windows.close(window, outcomes);
+    Ok(())
+}
+
+/// Starts members that may exit, wait or serve, and kills them afterwards. The checker judges what they
+/// serve. Returns a description of the outcomes.
+async fn attempt_start(fixture: &mut Fixture, members: &[u32]) -> anyhow::Result<String> {
+    members.iter().for_each(|member| fixture.cluster.may_exit(*member, true));
     let mut outcomes = Vec::new();
-    for _ in 0..WIPED_STARTS {
+    for _ in 0..START_ATTEMPTS {
         members.iter().try_for_each(|member| fixture.cluster.start(*member))?;
         outcomes = observe(fixture, members).await?;
         if members.iter().all(|member| fixture.cluster.pid(*member).is_some()) {
@@ -106,8 +111,8 @@ async fn wipe(fixture: &mut Fixture, members: &[u32]) -> anyhow::Result<()> {
         fixture.kill(member)?;
         fixture.cluster.may_exit(member, false);
     }
-    close(fixture, window, outcomes.join("; "), members.len() as u64);
-    Ok(())
+    outcomes.iter().for_each(|outcome| println!("    {outcome}"));
+    Ok(outcomes.join("; "))
 }
 
 /// Waits until each member has exited, serves or counts as waiting, and describes these outcomes.
@@ -149,13 +154,10 @@ async fn restore(
     let work = begin(fixture).await?;
     fixture.await_serving().await?;
     let (point, revision) = (fixture.point, fixture.revision(fixture.serving[0]).await?);
-    close(fixture, window, format!("{work}; from revision {point} to {revision}"), point.unsigned_abs());
-    Ok(())
-}
-
-fn close(fixture: &Fixture, window: usize, evidence: String, effect: u64) {
+    let evidence = format!("{work}; from revision {point} to {revision}");
     println!("    {evidence}");
-    fixture.windows.close_with(window, evidence, effect);
+    fixture.windows.close_with(window, evidence, point.unsigned_abs());
+    Ok(())
 }
 
 fn start_survivor(fixture: &mut Fixture, flag: &str) -> anyhow::Result<String> {
@@ -226,8 +228,8 @@ async fn give_setting(fixture: &mut Fixture, source: Source) -> anyhow::Result<(
     Ok(())
 }
 
-/// Starts all members in a random order, and then kills and restarts random ones. Each kill follows a
-/// write to the member's log, so that it hits a step of the recovery at any speed of the host.
+/// Starts all members in a random order, and then kills and restarts some. Each kill hits a member that
+/// has just written to its log, so that it interrupts a step of the recovery at any speed of the host.
 async fn start_with_kills(fixture: &mut Fixture) -> anyhow::Result<String> {
     let mut order = fixture.members();
     order.sort_by_cached_key(|_| fixture.rng.bits());
@@ -237,14 +239,10 @@ async fn start_with_kills(fixture: &mut Fixture) -> anyhow::Result<String> {
     }
     let mut killed = Vec::new();
     for _ in 0..KILLS {
-        let member = *fixture.rng.pick(&order);
-        let log = fixture.cluster.log(member);
+        let mut member = *fixture.rng.pick(&order);
         let deadline = Instant::now() + Duration::from_millis(DELAY_MS_MAX);
         for _ in 0..fixture.rng.between(1, LOG_WRITES_MAX) {
-            let length = log.metadata()?.len();
-            while log.metadata()?.len() == length && Instant::now() < deadline {
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
+            member = next_to_log(fixture, deadline).await?.unwrap_or(member);
         }
         fixture.kill(member)?;
         fixture.cluster.start(member)?;
@@ -252,4 +250,19 @@ async fn start_with_kills(fixture: &mut Fixture) -> anyhow::Result<String> {
     }
     fixture.serving = fixture.members();
     Ok(format!("started members {order:?}, and killed {killed:?}"))
+}
+
+/// Returns the next member whose log grows, or `None` at `deadline`.
+async fn next_to_log(fixture: &Fixture, deadline: Instant) -> std::io::Result<Option<u32>> {
+    let length = |member| Ok(fixture.cluster.log(member).metadata()?.len());
+    let before = fixture.members().into_iter().map(length).collect::<std::io::Result<Vec<_>>>()?;
+    while Instant::now() < deadline {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        for member in fixture.members() {
+            if length(member)? > before[member as usize] {
+                return Ok(Some(member));
+            }
+        }
+    }
+    Ok(None)
 }
