@@ -16,12 +16,15 @@ Annotations after `sh` in a code fence:
   serves       the command stays in the foreground while the following blocks run
   fails        the block must exit with an error
   needs=WHAT   the block is not run
-A line `<!-- run: COMMANDS -->` waits where a reader would wait. It must not set anything up. Each
-line of a `text` block must occur in the output of the preceding block; `…` matches anything.
+A line `<!-- run: COMMANDS -->` waits where a reader would wait. It must not set anything up. In a
+runbook, `<!-- given: COMMANDS -->` causes the failure, or acts as the service manager, with the
+functions of scenarios.sh. Each line of a `text` block must occur in the output of the preceding
+block; `…` matches anything.
 """
 
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -39,7 +42,7 @@ ETCD_BINARIES = ("etcd", "etcdctl", "etcdutl")
 UNSHARE = ["unshare", "--net", "--pid", "--mount-proc", "--fork", "--kill-child"]
 if os.geteuid() != 0:
     UNSHARE += ["--user", "--map-root-user"]
-BLOCK = re.compile(r"^```(\w+)([^\n]*)\n(.*?)^```$|^<!-- run: (.*?) -->$", re.M | re.S)
+BLOCK = re.compile(r"^```(\w+)([^\n]*)\n(.*?)^```$|^<!-- (?:run|given): (.*?) -->$", re.M | re.S)
 
 LOOPBACK_UP = """python3 -c 'import fcntl, socket, struct
 fcntl.ioctl(socket.socket(), 0x8914, struct.pack("16sH14x", b"lo", 1))'"""
@@ -65,6 +68,8 @@ await_ready() {  # until a member logs to file $1 that it is ready; one without 
 def script(page: Path, scratch: Path) -> tuple[str, list[dict], list[str]]:
     """The page as a script, its blocks, and what those need that are left out."""
     lines, blocks, left_out = [PRELUDE], [], []
+    if "<!-- given: " in page.read_text():
+        lines.append(f". {shlex.quote(str(ROOT / 'docs' / 'scenarios.sh'))}")
     for match in BLOCK.finditer(page.read_text()):
         language, words, text, hidden = match.groups()
         if language == "text" and blocks:
