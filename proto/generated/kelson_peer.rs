@@ -442,6 +442,10 @@ pub struct RestoreReport {
     pub unreadable: ::prost::alloc::string::String,
     #[prost(string, tag = "6")]
     pub failure: ::prost::alloc::string::String,
+    #[prost(bool, tag = "7")]
+    pub has_used_point: bool,
+    #[prost(string, tag = "8")]
+    pub unused_member: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Survivor {
@@ -455,6 +459,10 @@ pub struct Survivor {
     pub revision: i64,
     #[prost(uint64, tag = "5")]
     pub member_count: u64,
+    #[prost(uint64, tag = "6")]
+    pub auth_revision: u64,
+    #[prost(bool, tag = "7")]
+    pub is_auth_enabled: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct JoinRequest {

@@ -44,7 +44,7 @@ pub struct Settings {
     pub profile: Profile,
     /// The bootstrap record, which `Probe` returns.
     pub founders: Vec<u64>,
-    /// The IDs of the restore settings that have been used, which `Probe` returns too.
+    /// The marks of earlier restores, which `Probe` returns too.
     pub restores: Vec<u64>,
 }
 

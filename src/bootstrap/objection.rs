@@ -106,7 +106,7 @@ impl Objection {
                 found.display()
             ),
             Self::WasRestored => format!(
-                "{REFUSING}, because this member has no data, and its cluster has been restored. Check --data-dir and \
+                "{REFUSING}, because this member has no data, and has taken part in a restore. Check --data-dir and \
                  its mount. If this member's data is lost, {REPLACE_MEMBER}"
             ),
             Self::Backups(timeline) => format!(
@@ -128,7 +128,7 @@ impl Objection {
 /// Fails on an I/O error.
 pub fn find_local(config: &Config, dir: &Path, was_restored: bool) -> Result<Vec<Objection>, Error> {
     let is_inside_member = dir.ends_with("member/snap") || dir.ends_with("member/wal");
-    let etcd_db = Some(dir.with_file_name("snap").join("db")).filter(|_| config.migrate_from_etcd && is_inside_member);
+    let etcd_db = (config.migrate_from_etcd && is_inside_member).then(|| dir.with_file_name("snap").join("db"));
     let etcd_db = etcd_db.filter(|db| db.metadata().is_ok_and(|file| file.len() > 0));
     let named = config.startup().ignored_data_dirs.iter().find_map(|dir| data_dir::find_member_in(&RealDisk, dir));
     let expects_import = config.migrate_from_etcd && !config.startup().is_import_optional;

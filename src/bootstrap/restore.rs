@@ -348,9 +348,9 @@ pub(crate) fn read_file(config: &Config, source: &Source) -> Result<(Store, LogI
     with_verified_file(config, source, |file| read_bumped(config, file, source))
 }
 
-/// Returns the latest revision and the members in a snapshot file, after verifying its hash.
-pub(super) fn describe(config: &Config, source: &Source) -> Result<(i64, Vec<etcd_snapshot::Member>), Error> {
-    with_verified_file(config, source, |file| Ok((SnapshotHeader::read(file, source)?.meta.revision, file.members()?)))
+/// Returns the metadata and the members in a snapshot file, after verifying its hash.
+pub(super) fn describe(config: &Config, source: &Source) -> Result<(Meta, Vec<etcd_snapshot::Member>), Error> {
+    with_verified_file(config, source, |file| Ok((SnapshotHeader::read(file, source)?.meta, file.members()?)))
 }
 
 /// Runs `action` on a possibly encrypted snapshot file while its hash is verified. On a mismatch,

@@ -755,7 +755,7 @@ const EXTENSIONS: &[Flag] = &[
         "restore-id",
         "",
         Kind::Text(|b| &mut b.config.startup_mut().restore_id),
-        "A label for the restore, such as today's date. A second restore from the same source needs a new one.",
+        "A label for the restore, such as today's date. Every later restore needs a new one.",
     ),
     Flag::extension(
         "restore-replica",

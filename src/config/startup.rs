@@ -18,7 +18,7 @@ pub struct Startup {
     /// The revision or time to restore. Empty selects the newest state, unless a later one exists
     /// elsewhere.
     pub restore_at: String,
-    /// A label that tells this restore from earlier ones with the same source.
+    /// A label that tells this restore from earlier ones. Only a cluster's first may have none.
     pub restore_id: String,
     /// Restore into replica mode, as the target of `kelson migrate`.
     pub restore_replica: bool,
@@ -55,6 +55,7 @@ impl Config {
             (has_options && !is_requested, "--restore-at, --restore-id and --restore-replica need --restore-from"),
             ((is_requested || when_empty) && self.data_dir.is_none(), "a restore needs a data directory"),
             (is_requested && self.force_new_cluster, "--restore-from and --force-new-cluster are mutually exclusive"),
+            (is_requested && when_empty, "--restore-from and --restore-when-empty are mutually exclusive"),
             (is_requested && self.discovery.is_enabled(), "--restore-from needs --initial-cluster, not discovery"),
             (
                 startup.restore_at.trim_end().ends_with("ago"),

@@ -281,6 +281,9 @@ impl Server {
             Arc::new(Hub::new(storage.store.clone(), move |revision| identity.header(revision), options))
         };
         let is_new = !is_initialized && !initial_members.is_empty();
+        let has_restored_itself = !identity.restore_guard.is_disarmed()
+            && !findings.restores.is_empty()
+            && storage.applied_state.membership.nodes().count() == 1;
         let own_identity = identity.clone();
         let lessor = Arc::new(crate::lease::Lessor::new(clock.clone(), crate::lease::ttl_seconds_min(&config)));
         let parts = raft::NodeParts {
@@ -307,7 +310,7 @@ impl Server {
         let files = StorageGuard::new(&parts, storage.data_dir);
         let raft = RuntimeThread::start("raft")?;
         let node = {
-            let (options, session_id) = (raft_options(&config, initial_members), random_u64()?);
+            let (options, session_id) = (raft_options(&config, initial_members, has_restored_itself), random_u64()?);
             let has_backups = backups.is_some();
             let settings = autopilot::Settings::new(&config, founders, self_heal::mounts(&config, rejoin::disk()));
             let settings = autopilot::Settings { restores: findings.restores, ..settings };
@@ -644,12 +647,17 @@ impl Server {
     }
 }
 
-fn raft_options(config: &Config, initial_members: BTreeMap<u64, MemberInfo>) -> raft::Options {
+fn raft_options(
+    config: &Config,
+    initial_members: BTreeMap<u64, MemberInfo>,
+    has_restored_itself: bool,
+) -> raft::Options {
     let requires_certificate = |url: &Url| url.is_tls() && config.peer_tls.trusted_ca_file.is_some();
     raft::Options {
         initial_members,
         contacts: identity::other_peer_urls(config).map(identity::url_strings).collect(),
         is_peer_port_open: config.listen_peer_urls.iter().any(|url| url.is_exposed() && !requires_certificate(url)),
+        has_restored_itself,
         heartbeat_interval_ms: config.heartbeat_interval_ms,
         election_timeout_ms: config.election_timeout_ms,
         snapshot_count: config.snapshot_count,

@@ -6,6 +6,7 @@
 use std::path::Path;
 
 use super::{Error, rejoin};
+use crate::bootstrap::cluster_restore::{Setting, Status};
 use crate::bootstrap::plan::{self, Damage, Directory, Evidence, Plan, Settings};
 use crate::bootstrap::{self, cluster_guards, cluster_restore, discovery, first_start, identity, objection};
 use crate::config::{ClusterState, Config};
@@ -20,7 +21,7 @@ pub(super) struct Findings {
     pub damage: Option<bootstrap::Error>,
     /// True if the members have yet to be discovered.
     pub needs_discovery: bool,
-    /// The IDs of the restores that the directory has a record of.
+    /// The marks of restores in the directory.
     pub restores: Vec<u64>,
 }
 
@@ -58,9 +59,16 @@ pub(super) fn examine(config: &mut Config, resumed: Result<(), bootstrap::Error>
         findings.needs_discovery = check_discovery(config)?;
         return Ok(findings);
     };
-    findings.restores = cluster_restore::recorded_ids(config)?;
-    let restore = cluster_restore::setting_id(config.startup());
-    findings.evidence.has_pending_restore = restore.is_some_and(|id| !findings.restores.contains(&id));
+    findings.restores = cluster_restore::recorded_marks(config)?;
+    let status = Setting::of(config.startup()).map(|setting| setting.status(&findings.restores));
+    if status == Some(Status::Changed) {
+        return Err(Error::Initial(
+            "the cluster has been restored before, and the --restore-* settings have changed since. If they are left \
+             over, remove all of them. To restore again, give every member a new --restore-id"
+                .to_owned(),
+        ));
+    }
+    findings.evidence.has_pending_restore = status == Some(Status::Pending);
     match resumed.and_then(|()| Ok(data_dir::classify(&RealDisk, &dir, config.wal_dir.as_deref())?)) {
         Ok(Contents::Empty) => findings.evidence.directory = Directory::Empty,
         Ok(Contents::Etcd) => findings.evidence.directory = Directory::Etcd,

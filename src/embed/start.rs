@@ -12,7 +12,7 @@ use crate::api::grpc::authn::token::Tokens;
 use crate::api::middleware::audit;
 use crate::backup::{self, store::BackupStore};
 use crate::base::{blocking, memory_budget};
-use crate::bootstrap::cluster_restore::{self, Restore};
+use crate::bootstrap::cluster_restore::{self, Restore, Setting};
 use crate::bootstrap::identity::{self, InitialMembers};
 use crate::bootstrap::objection::{self, Objection};
 use crate::bootstrap::plan::{Directory, Plan, Repair, RepairOutcome};
@@ -211,15 +211,15 @@ impl Start {
 
     /// Looks for objections to a member that has a store, but has never served it.
     async fn gather_for_member(&mut self, storage: &MemberStorage, overrides: &Overrides) -> Result<(), Error> {
-        let (config, restore) = (&self.config, cluster_restore::setting_id(self.config.startup()));
+        let (config, restore) = (&self.config, Setting::of(self.config.startup()));
         let was_restored = storage.data_dir.as_ref().map_or(Ok(false), |dir| dir.was_restored())?;
         let is_new_in_memory = storage.data_dir.is_none() && overrides.ids.is_none();
         let objection = match (&self.backups, restore) {
             (Some(store), _) if is_new_in_memory && identity::other_peer_urls(config).next().is_none() => {
                 objection::find_backups(store).await
             }
-            (Some(store), Some(id)) if was_restored => {
-                cluster_restore::record_in_backups(id, store).await;
+            (Some(store), Some(setting)) if was_restored => {
+                cluster_restore::record_in_backups(setting, store).await;
                 None
             }
             // `cluster_restore` has listened already, and several restored members check each other.
@@ -295,8 +295,8 @@ impl Start {
     }
 
     async fn restore(&self) -> Result<(), bootstrap::Error> {
-        let id = cluster_restore::setting_id(self.config.startup()).expect("a pending restore has a setting");
-        Restore::run(&self.config, self.data_dir(), id, &self.transports, &self.dial, self.backups.clone()).await
+        let setting = Setting::of(self.config.startup()).expect("a pending restore has a setting");
+        Restore::run(&self.config, self.data_dir(), setting, &self.transports, &self.dial, self.backups.clone()).await
     }
 
     async fn apply_force_flag(&self, storage: MemberStorage, overrides: &Overrides) -> Result<MemberStorage, Error> {

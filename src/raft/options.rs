@@ -21,6 +21,9 @@ pub struct Options {
     pub contacts: Vec<Vec<String>>,
     /// True if other hosts can use a peer port without a client certificate.
     pub is_peer_port_open: bool,
+    /// True if the member has restored itself as a cluster of one, and has yet to serve. Like an empty
+    /// start, that can be a mistake (`guards::second_cluster`).
+    pub has_restored_itself: bool,
     /// `--heartbeat-interval`, milliseconds.
     pub heartbeat_interval_ms: u64,
     /// `--election-timeout`, milliseconds.

@@ -290,6 +290,7 @@ fn raft_options(config: &Config) -> Options {
         initial_members: identity::initial_members(config),
         contacts: identity::other_peer_urls(config).map(identity::url_strings).collect(),
         is_peer_port_open: true,
+        has_restored_itself: false,
         heartbeat_interval_ms: config.heartbeat_interval_ms,
         election_timeout_ms: config.election_timeout_ms,
         snapshot_count: 10_000,

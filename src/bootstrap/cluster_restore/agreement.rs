@@ -20,12 +20,14 @@ pub(super) enum Member {
 }
 
 /// A running cluster that has used the restore setting.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RestoredCluster {
     pub id: u64,
     pub history: u64,
     /// True if it lists this member under its initial ID, and this member has not served in it.
     pub awaits_member: bool,
+    /// The marks of the restores that it knows of.
+    pub marks: Vec<u64>,
 }
 
 /// The next action of a waiting member.
@@ -36,9 +38,9 @@ pub(super) enum Step {
     /// Restore the source.
     Seed,
     /// Replace the member with an empty one, which the seed fills.
-    Follow { cluster_id: u64 },
+    Follow(RestoredCluster),
     /// Start as if the setting were absent.
-    Skip { history: u64 },
+    Skip(RestoredCluster),
     /// Exit for this reason.
     Fail(String),
 }
@@ -51,8 +53,8 @@ pub(super) fn next_step(own: &str, members: &Members, from_survivor: bool) -> St
     });
     // A lagging peer may not know that this member has served, so the one that knows decides.
     match restored.min_by_key(|cluster| cluster.awaits_member) {
-        Some(cluster) if cluster.awaits_member => return Step::Follow { cluster_id: cluster.id },
-        Some(cluster) => return Step::Skip { history: cluster.history },
+        Some(cluster) if cluster.awaits_member => return Step::Follow(cluster.clone()),
+        Some(cluster) => return Step::Skip(cluster.clone()),
         None => {}
     }
     if let Some((_, report)) = reports(members).find(|(_, report)| !report.failure.is_empty()) {
@@ -107,30 +109,47 @@ pub(super) fn check_one_history(members: &Members) -> Result<(), String> {
     }
 }
 
-/// The state that a restore is about to install.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Chosen {
-    pub revision: i64,
-    /// The size of the cluster that it comes from, if the seed was a member there. Otherwise 0.
-    pub member_count: usize,
+/// Checks that no member overlooks data of its own, as after a mount at the wrong level.
+pub(super) fn check_no_unused_member(members: &Members) -> Result<(), String> {
+    match reports(members).find(|(_, report)| !report.unused_member.is_empty()) {
+        Some((name, report)) => Err(format!(
+            "{name} has no data, but {} holds a member's files. Correct its --data-dir or its mount, or move them \
+             elsewhere",
+            report.unused_member
+        )),
+        None => Ok(()),
+    }
 }
 
-/// Checks that no write is known, or may be hidden, that `chosen` lacks. `backups` is the highest
-/// revision in the cluster's backup location. The caller skips this if the operator has named a point.
-pub(super) fn check_nothing_is_lost(
-    chosen: Chosen,
-    members: &Members,
-    backups: &Result<i64, String>,
-) -> Result<(), String> {
-    let revision = chosen.revision;
+/// The state that a restore is about to install.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Chosen {
+    pub revision: i64,
+    /// The auth revision, and whether authentication is enabled, which takes no auth revision.
+    pub auth: (u64, bool),
+    /// The size of the cluster that it comes from, if the seed was a member there. Otherwise 0.
+    pub member_count: usize,
+    /// True for the data of the most advanced survivor. Whatever the others have beyond it was never
+    /// committed.
+    pub is_survivor: bool,
+}
+
+/// Returns the reasons why `chosen` lacks writes, or may lack some. `backups` is the highest revision in
+/// the cluster's backup location.
+pub(super) fn find_risks(chosen: Chosen, members: &Members, backups: &Result<i64, String>) -> Vec<String> {
     let mut risks = Vec::new();
-    if let Some((name, data)) = survivors(members).max_by_key(|(_, data)| data.revision)
-        && data.revision > revision
-    {
-        risks.push(format!("{name} has revision {}, which --restore-from=survivor would keep", data.revision));
+    let newest = survivors(members).filter(|_| !chosen.is_survivor);
+    match newest.max_by_key(|(_, data)| (data.revision, data.auth_revision, data.is_auth_enabled)) {
+        Some((name, data)) if data.revision > chosen.revision => {
+            risks.push(format!("{name} has revision {}, which --restore-from=survivor would keep", data.revision));
+        }
+        Some((name, data)) if (data.auth_revision, data.is_auth_enabled) > chosen.auth => {
+            risks.push(format!("{name} has later changes to authentication, which --restore-from=survivor would keep"));
+        }
+        Some(_) | None => {}
     }
     match backups {
-        Ok(newest) if *newest > revision => {
+        Ok(newest) if *newest > chosen.revision => {
             risks.push(format!("the backups reach revision {newest}; to keep it, restore from the backup location"));
         }
         Ok(_) => {}
@@ -147,14 +166,12 @@ pub(super) fn check_nothing_is_lost(
             members.len()
         ));
     }
-    if risks.is_empty() {
-        return Ok(());
-    }
-    Err(format!(
-        "the source ends at revision {revision}, and later writes could be lost: {}. To restore it all the same, give \
-         every member --restore-at={revision}",
-        risks.join("; ")
-    ))
+    risks
+}
+
+/// Returns true if any member has readable data.
+pub(super) fn has_survivor(members: &Members) -> bool {
+    survivors(members).next().is_some()
 }
 
 /// Returns the highest revision that a survivor has.
@@ -171,12 +188,16 @@ mod tests {
     }
 
     fn survivor(history: u64, term: u64, index: u64, revision: i64) -> Member {
-        let data = Some(Survivor { history, term, index, revision, member_count: 3 });
+        let data = Some(Survivor { history, term, index, revision, member_count: 3, ..Survivor::default() });
         Member::Waiting(RestoreReport { data, ..RestoreReport::default() })
     }
 
+    fn cluster(awaits_member: bool) -> RestoredCluster {
+        RestoredCluster { id: 5, history: 9, awaits_member, marks: vec![1] }
+    }
+
     fn restored(awaits_member: bool) -> Member {
-        Member::Restored(RestoredCluster { id: 5, history: 9, awaits_member })
+        Member::Restored(cluster(awaits_member))
     }
 
     fn members(list: impl IntoIterator<Item = Member>) -> Members {
@@ -208,9 +229,9 @@ mod tests {
         let down = || Member::Absent("is unreachable".into());
         let failed = || Member::Waiting(RestoreReport { failure: "no file".into(), ..RestoreReport::default() });
         for (case, others, expected) in [
-            ("the seed runs", [restored(true), down()], Step::Follow { cluster_id: 5 }),
-            ("this member has served", [restored(false), empty()], Step::Skip { history: 9 }),
-            ("one peer lags", [restored(true), restored(false)], Step::Skip { history: 9 }),
+            ("the seed runs", [restored(true), down()], Step::Follow(cluster(true))),
+            ("this member has served", [restored(false), empty()], Step::Skip(cluster(false))),
+            ("one peer lags", [restored(true), restored(false)], Step::Skip(cluster(false))),
             ("the seed has failed", [failed(), down()], Step::Fail("no file".into())),
         ] {
             assert_eq!(next_step("a", &members([empty()].into_iter().chain(others)), false), expected, "{case}");
@@ -218,25 +239,28 @@ mod tests {
     }
 
     #[test]
-    fn later_or_unknown_writes_stop_a_restore() {
+    fn later_or_unknown_writes_are_risks() {
         let corrupt = || Member::Waiting(RestoreReport { unreadable: "bad WAL".into(), ..RestoreReport::default() });
-        let level = || survivor(1, 2, 9, 10);
-        for (list, member_count, backups, expected) in [
-            (vec![empty(), level(), survivor(1, 2, 5, 6)], 3, Ok(10), None),
-            (vec![empty()], 0, Ok(0), None),
-            (vec![empty(), level(), survivor(1, 2, 20, 11)], 3, Ok(10), Some("c has revision 11")),
-            (vec![empty(), empty(), empty()], 3, Ok(11), Some("the backups reach revision 11")),
-            (vec![empty(), empty(), empty()], 3, Err("503".to_owned()), Some("the backups cannot be read (503)")),
-            (vec![empty(), corrupt(), level()], 3, Ok(0), Some("the data of b cannot be read (bad WAL)")),
-            (vec![empty()], 3, Ok(0), Some("the cluster had 3 voters")),
-            (vec![level()], 1, Ok(0), Some("the cluster had 3 voters")),
+        let (level, ahead) = (|| survivor(1, 2, 9, 10), || survivor(1, 2, 20, 11));
+        let data = Some(Survivor { revision: 10, is_auth_enabled: true, ..Survivor::default() });
+        let protected = Member::Waiting(RestoreReport { data, ..RestoreReport::default() });
+        let copy = Chosen { revision: 10, member_count: 3, ..Chosen::default() };
+        let (foreign, own) = (Chosen { member_count: 0, ..copy }, Chosen { is_survivor: true, ..copy });
+        for (list, chosen, backups, expected) in [
+            (vec![empty(), level(), survivor(1, 2, 5, 6)], copy, Ok(10), ""),
+            (vec![empty()], foreign, Ok(0), ""),
+            (vec![empty(), level(), ahead()], own, Ok(10), ""),
+            (vec![empty(), level(), ahead()], copy, Ok(10), "c has revision 11"),
+            (vec![empty(), level(), protected], copy, Ok(10), "c has later changes to authentication"),
+            (vec![empty(), level(), empty()], own, Ok(11), "the backups reach revision 11"),
+            (vec![empty(), empty(), empty()], copy, Err("503".to_owned()), "the backups cannot be read (503)"),
+            (vec![empty(), corrupt(), level()], own, Ok(0), "the data of b cannot be read (bad WAL)"),
+            (vec![empty()], copy, Ok(0), "the cluster had 3 voters"),
+            (vec![level()], foreign, Ok(0), "the cluster had 3 voters"),
         ] {
-            let result = check_nothing_is_lost(Chosen { revision: 10, member_count }, &members(list), &backups);
-            match (result, expected) {
-                (Ok(()), None) => {}
-                (Err(reason), Some(part)) if reason.contains(part) && reason.ends_with("--restore-at=10") => {}
-                (result, expected) => panic!("got {result:?} instead of {expected:?}"),
-            }
+            let risks = find_risks(chosen, &members(list), &backups);
+            assert_eq!(risks.len(), usize::from(!expected.is_empty()), "{risks:?}");
+            assert!(risks.concat().starts_with(expected), "{risks:?}");
         }
     }
 

@@ -18,9 +18,12 @@
 //! *No live cluster is replaced.* A member reports only while it does not run Raft. A member outside
 //! the list would call the seed, which listens for that.
 //!
-//! *Once.* A setting's ID is a digest of its values. It is stored with the swap, and reported by
-//! running members, from which a member without data learns it. It is also stored in the backup
-//! location, which outlives all disks.
+//! *Once.* A restore leaves marks (`setting`). They are stored with the swap, and reported by running
+//! members, from which a member without data learns them. They are also stored in the backup location,
+//! which outlives all disks.
+//!
+//! *No unseen write is dropped.* The seed also marks the data of each member. One that has served since,
+//! because the operator withdrew the setting, does not follow.
 //!
 //! *Crashes.* A crash before the swap leaves the old data in place, and the next start finishes one
 //! that has begun. Old data is never deleted.
@@ -28,26 +31,28 @@
 mod agreement;
 mod responder;
 mod seed;
+mod setting;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use ring::digest::{SHA256, digest};
 use tokio::time::{Instant, sleep};
 
 use self::agreement::{Member, Members, RestoredCluster, Step};
 use self::responder::Responder;
+pub use self::setting::{Setting, Status};
 use super::cluster_guards::stored_lineage;
 use super::identity::url_strings;
+use super::objection::{self, Objection};
 use super::recover::stopped_member::StoppedMember;
 use super::{Error, former_peers, recover, startup_ports};
 use crate::autopilot;
 use crate::backup::store::BackupStore;
 use crate::base::blocking;
 use crate::config::startup::SURVIVOR;
-use crate::config::{Config, Startup, Url};
+use crate::config::{Config, Url};
 use crate::persist::applied_state::LoadedState;
 use crate::proto::peer::{RestoreReport, Survivor};
 use crate::raft::transport::{Dial, fetch_members, first_response_timeout};
@@ -61,23 +66,15 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 const FAILURE_NOTICE_TIME: Duration = Duration::from_secs(2);
 /// Interval at which an unchanged reason to wait is logged again.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
+/// The prefix of the objects that hold marks in a backup location.
+const MARKS: &str = "restores/";
 const ALREADY_USED: &str = "to restore again, give every member a new --restore-id";
 
-/// Returns the ID of the restore that `startup` names, or `None` without `--restore-from`. Stored IDs
-/// are compared with it, so its inputs must not change.
-pub fn setting_id(startup: &Startup) -> Option<u64> {
-    let mode = if startup.restore_replica { "replica" } else { "" };
-    let parts = [startup.restore_from.trim_end_matches('/'), &startup.restore_at, &startup.restore_id, mode];
-    let hash = digest(&SHA256, parts.join("\0").as_bytes());
-    let id = hash.as_ref()[..8].iter().fold(0, |id, byte| id << 8 | u64::from(*byte));
-    (!startup.restore_from.is_empty()).then_some(id)
-}
-
-/// Returns the IDs of the restores that the data directory has a record of.
+/// Returns the marks of restores in the data directory.
 ///
 /// # Errors
 /// Fails if the record is unreadable.
-pub fn recorded_ids(config: &Config) -> Result<Vec<u64>, Error> {
+pub fn recorded_marks(config: &Config) -> Result<Vec<u64>, Error> {
     Ok(config.data_dir.as_ref().map(|dir| lifecycle(config, dir).restores()).transpose()?.unwrap_or_default())
 }
 
@@ -107,16 +104,13 @@ pub fn resume(config: &Config) -> Result<(), Error> {
 
 /// Records a restore in the backup location, so that the setting stays without effect after the loss
 /// of every disk. Call this on each start until the restored member has served.
-pub async fn record_in_backups(id: u64, backups: &Arc<dyn BackupStore>) {
+pub async fn record_in_backups(setting: Setting, backups: &Arc<dyn BackupStore>) {
     let backups = backups.clone();
+    let put = move || setting.marks().iter().try_for_each(|mark| backups.put(&format!("{MARKS}{mark:016x}"), b"1\n"));
     // The restored cluster must not wait for its backup location, which may be what has failed.
-    if let Ok(Err(error)) = blocking::spawn(move || backups.put(&marker_name(id), b"1\n")).await {
+    if let Ok(Err(error)) = blocking::spawn(put).await {
         tracing::error!(%error, "cannot record the restore in the backup location; remove --restore-from soon");
     }
-}
-
-fn marker_name(id: u64) -> String {
-    format!("restores/{id:016x}")
 }
 
 /// Restores the newest backup of a single member that has no data.
@@ -131,8 +125,8 @@ pub async fn restore_own_backup(config: &Arc<Config>, dir: &Path) -> Result<(), 
             dir.discard_staging()?;
             return Err(refusal(&reason));
         }
-        // No setting has this ID. The record only keeps the directory from bootstrapping.
-        dir.commit_staging(&staging, 0)?;
+        // No setting has this mark. The record only keeps the directory from bootstrapping.
+        dir.commit_staging(&staging, &[0])?;
         install(&dir)
     })
     .await
@@ -141,7 +135,7 @@ pub async fn restore_own_backup(config: &Arc<Config>, dir: &Path) -> Result<(), 
 /// One member's part in a restore.
 pub struct Restore {
     config: Arc<Config>,
-    id: u64,
+    setting: Setting,
     dir: Lifecycle,
     dial: Arc<dyn Dial>,
     backups: Option<Arc<dyn BackupStore>>,
@@ -149,21 +143,22 @@ pub struct Restore {
 }
 
 impl Restore {
-    /// Takes part in the restore `id`. Returns once the directory has a record of it.
+    /// Takes part in the restore of `setting`. Returns once the directory has a record of it.
     ///
     /// # Errors
     /// [`Error::Initial`] if the source is unusable or would lose writes. The old data is then unchanged.
     pub async fn run(
         config: &Arc<Config>,
         data_dir: &Path,
-        id: u64,
+        setting: Setting,
         transports: &Transports,
         dial: &Arc<dyn Dial>,
         backups: Option<Arc<dyn BackupStore>>,
     ) -> Result<(), Error> {
         let responder = Responder::new(&config.name);
         let (dir, dial) = (lifecycle(config, data_dir), dial.clone());
-        let restore = Arc::new(Self { config: config.clone(), id, dir, dial, backups, responder: responder.clone() });
+        let restore =
+            Arc::new(Self { config: config.clone(), setting, dir, dial, backups, responder: responder.clone() });
         let needs = Arc::new({
             let responder = responder.clone();
             move || responder.needs()
@@ -194,11 +189,15 @@ impl Restore {
                     sleep(PROBE_INTERVAL).await;
                 }
                 Step::Seed => match staged.take() {
-                    Some((staging, reports)) if reports == members => return self.swap(staging).await,
+                    Some((staging, reports)) if reports == members => {
+                        let data =
+                            agreement::reports(&members).map(|(name, report)| self.setting.data_mark(name, report));
+                        return self.swap(staging, data.chain(self.setting.marks()).collect()).await;
+                    }
                     _ => staged = Some((self.stage_or_announce(&own, &members).await?, members)),
                 },
-                Step::Follow { cluster_id } => return self.follow(cluster_id).await,
-                Step::Skip { history } => return self.skip(&own, history),
+                Step::Follow(cluster) => return self.follow(&own, cluster).await,
+                Step::Skip(cluster) => return self.skip(&own, &cluster),
                 Step::Fail(reason) => return Err(refusal(&reason)),
             }
         }
@@ -207,10 +206,20 @@ impl Restore {
     /// Reads the old data to the end of its WAL, because the last entries may be acknowledged writes.
     fn read_own_report(&self, data_dir: &Path) -> Result<RestoreReport, Error> {
         let (config, wal_dir) = (&self.config, self.config.wal_dir.as_deref());
-        let (id, member_list, is_spare) = (self.id, config.cluster_id(), config.autopilot().spare);
-        let mut report = RestoreReport { id, member_list, is_spare, ..RestoreReport::default() };
+        let mut report = RestoreReport {
+            id: self.setting.id,
+            member_list: config.cluster_id(),
+            is_spare: config.autopilot().spare,
+            has_used_point: self.setting.has_used_point(&self.dir.restores()?),
+            ..RestoreReport::default()
+        };
         let scratch = self.dir.begin_staging()?.scratch;
         if matches!(data_dir::classify(&RealDisk, data_dir, wal_dir), Ok(Contents::Empty)) {
+            for objection in objection::find_local(config, data_dir, false)? {
+                if let Objection::UnusedMember(found) = objection {
+                    report.unused_member = found.display().to_string();
+                }
+            }
             return Ok(report);
         }
         let member = StoppedMember::open_in(&scratch, data_dir, wal_dir, &config.encryption);
@@ -224,7 +233,12 @@ impl Restore {
                     index: last.index,
                     revision: store.revision(),
                     member_count: applied_state.membership.voter_ids().count() as u64,
+                    auth_revision: store.auth().load().revision(),
+                    is_auth_enabled: store.auth().load().is_enabled(),
                 });
+                // A spare keeps its flag after its promotion.
+                let own_id = self.dir.ids()?.map(|(member_id, _)| member_id);
+                report.is_spare &= applied_state.membership.voter_ids().all(|voter| Some(voter) != own_id);
             }
             Err(reason) => report.unreadable = reason,
         }
@@ -251,19 +265,21 @@ impl Restore {
                 absent("has another --initial-cluster or --initial-cluster-token")
             }
             Some(report) => Member::Waiting(report),
-            None if !response.restores.contains(&self.id) => absent("runs without this restore's settings"),
-            None => self.describe_cluster(urls, response.history).await.unwrap_or_else(|| absent("is catching up")),
+            None if !response.restores.contains(&self.setting.id) => absent("runs without this restore's settings"),
+            None => self.describe_cluster(urls, response.history, response.restores).await.unwrap_or_else(|| {
+                absent("waits for the restored state; if the member that had it has lost its disk, choose a new --restore-id")
+            }),
         }
     }
 
     /// Returns `None` if the member at `urls` has no member list yet.
-    async fn describe_cluster(&self, urls: &[Url], history: u64) -> Option<Member> {
+    async fn describe_cluster(&self, urls: &[Url], history: u64, marks: Vec<u64>) -> Option<Member> {
         let timeout = first_response_timeout(&*self.dial);
         let list = fetch_members(self.dial.clone(), url_strings(urls), false, timeout).await.ok()?;
         // A member publishes its name before it serves.
         let own_id = self.config.member_id();
         let awaits_member = list.members.iter().any(|member| member.id == own_id && member.name.is_empty());
-        let cluster = RestoredCluster { id: list.cluster_id, history, awaits_member };
+        let cluster = RestoredCluster { id: list.cluster_id, history, awaits_member, marks };
         (!list.members.is_empty()).then_some(Member::Restored(cluster))
     }
 
@@ -282,25 +298,34 @@ impl Restore {
 
     async fn stage(self: &Arc<Self>, members: &Members) -> Result<Result<Staging, String>, Error> {
         self.responder.set_needs("this member is restoring the source");
-        if former_peers::can_be_reached(&self.config)
-            && self.responder.is_called_within(former_peers::listen_time(&self.config)).await
+        let (refusal_mark, listen_time) = (self.setting.refusal_mark(), former_peers::listen_time(&self.config));
+        if self.dir.restores()?.contains(&refusal_mark)
+            || former_peers::can_be_reached(&self.config) && self.responder.is_called_within(listen_time).await
         {
             // The calls end when the operator removes this member, which must not allow a restore.
-            self.dir.record_restore(self.id)?;
+            self.dir.record_restore(&[refusal_mark])?;
             return Ok(Err(format!(
-                "a running cluster has a member at the address of {}, and members that --initial-cluster does not \
-                 name. If that cluster has a quorum, it needs no restore. Otherwise stop or list them and, \
-                 {ALREADY_USED}",
+                "a running cluster has a member at the address of {}, and members or spares that --initial-cluster \
+                 does not name. If that cluster needs no restore, remove the --restore-* settings. Otherwise stop or \
+                 list those members, and give every member a new --restore-id",
                 self.config.name
             )));
         }
         let staging = self.dir.begin_staging()?;
-        let staged = seed::stage(&self.config, self.id, &staging, members, self.backups.clone()).await;
+        let staged = seed::stage(&self.config, self.setting, &staging, members, self.backups.clone()).await;
         Ok(staged.map(|()| staging))
     }
 
     /// Swaps the old data for a member that has IDs and an empty log.
-    async fn follow(self: &Arc<Self>, cluster_id: u64) -> Result<(), Error> {
+    async fn follow(self: &Arc<Self>, own: &RestoreReport, cluster: RestoredCluster) -> Result<(), Error> {
+        let RestoredCluster { id: cluster_id, marks, .. } = cluster;
+        let is_agreed = marks.contains(&self.setting.data_mark(&self.config.name, own));
+        if own.data.is_some() && !is_agreed && self.config.startup().restore_at.is_empty() {
+            return Err(refusal(
+                "another member has been restored, but this one has taken writes since then. To keep them, move the \
+                 restored member's data away, and restore from survivor with a new --restore-id",
+            ));
+        }
         let (config, staging) = (self.config.clone(), self.dir.begin_staging()?);
         let staged_dir = staging.data_dir.clone();
         run_blocking(move || {
@@ -310,25 +335,25 @@ impl Restore {
         })
         .await?;
         tracing::info!("joining the restored cluster");
-        self.swap(staging).await
+        self.swap(staging, marks).await
     }
 
-    async fn swap(self: &Arc<Self>, staging: Staging) -> Result<(), Error> {
+    async fn swap(self: &Arc<Self>, staging: Staging, marks: Vec<u64>) -> Result<(), Error> {
         let this = self.clone();
         run_blocking(move || {
-            this.dir.commit_staging(&staging, this.id)?;
+            this.dir.commit_staging(&staging, &marks)?;
             install(&this.dir)
         })
         .await
     }
 
-    fn skip(&self, own: &RestoreReport, history: u64) -> Result<(), Error> {
+    fn skip(&self, own: &RestoreReport, cluster: &RestoredCluster) -> Result<(), Error> {
         log_used_setting();
         // A spare is no voter of the restored cluster, so it joins again without its old data.
-        if own.is_spare && own.data.is_some_and(|data| data.history != history) {
+        if own.is_spare && own.data.is_some_and(|data| data.history != cluster.history) {
             log_old_data(&self.dir.quarantine()?);
         }
-        Ok(self.dir.record_restore(self.id)?)
+        Ok(self.dir.record_restore(&cluster.marks)?)
     }
 }
 
@@ -355,25 +380,4 @@ fn refusal(reason: &str) -> Error {
 
 async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, Error> + Send + 'static) -> Result<T, Error> {
     blocking::spawn(work).await.map_err(std::io::Error::other)?
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use super::*;
-
-    #[test]
-    fn setting_id_is_stable_and_depends_on_every_part() {
-        let id = |from: &str, at: &str, label: &str, restore_replica| {
-            let (restore_from, restore_at, restore_id) = (from.into(), at.into(), label.into());
-            setting_id(&Startup { restore_from, restore_at, restore_id, restore_replica, ..Startup::default() })
-        };
-        assert_eq!(id("", "", "", false), None);
-        let base = id("s3://b/p", "", "", false);
-        assert_eq!(base, Some(0x833a_8064_0509_d052));
-        assert_eq!(id("s3://b/p/", "", "", false), base);
-        let others = [id("s3://b/p", "7", "", false), id("s3://b/p", "", "7", false), id("s3://b/p", "", "", true)];
-        assert_eq!(BTreeSet::from_iter(others.into_iter().chain([base])).len(), 4);
-    }
 }

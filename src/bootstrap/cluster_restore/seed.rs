@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::agreement::{self, Chosen, Members};
-use super::{ALREADY_USED, marker_name};
+use super::{ALREADY_USED, MARKS, Setting, Status};
 use crate::backup::catalog::{Catalog, RestorePoint};
 use crate::backup::read::Workspace;
 use crate::backup::restore::restore_in;
@@ -23,6 +23,8 @@ use crate::config::startup::SURVIVOR;
 use crate::config::{Config, Discovery};
 use crate::persist::applied_state::LoadedState;
 use crate::persist::snapshot::StateView;
+use crate::state::auth::Auth;
+use crate::state::meta::Meta;
 use crate::storage::data_dir::{DataDir, Staging};
 use crate::storage::fs::{RealDisk, encrypted};
 
@@ -59,6 +61,8 @@ struct Job {
     /// The member's settings, with the staging directory and without spares.
     config: Config,
     point: Option<RestorePoint>,
+    /// True if an earlier restore had the same point, which then accepts no loss.
+    has_used_point: bool,
     members: Members,
     /// The cluster's own backups. Empty if it has none.
     backups: Result<Catalog, String>,
@@ -68,7 +72,7 @@ struct Job {
 /// cluster's `backups` have.
 pub(super) async fn stage(
     config: &Arc<Config>,
-    id: u64,
+    setting: Setting,
     staging: &Staging,
     members: &Members,
     backups: Option<Arc<dyn BackupStore>>,
@@ -78,8 +82,29 @@ pub(super) async fn stage(
     let point =
         (!at.is_empty()).then(|| parse_at(at)).transpose().map_err(|reason| format!("--restore-at: {reason}"))?;
     let source = Source::of(from).map_err(context)?;
-    let backups = run_blocking(move || read_own_backups(backups.as_deref(), id)).await?;
-    let mut job = Job { config: staged_config(config, staging), point, members: members.clone(), backups };
+    if config.startup().restore_replica && source != Source::Etcd {
+        return Err("--restore-replica needs a running etcd as the source; if it is left over, remove it".to_owned());
+    }
+    agreement::check_no_unused_member(members)?;
+    let (backups, marks) = run_blocking(move || Ok(read_own_backups(backups.as_deref()))).await?;
+    if setting.status(&marks) != Status::Pending {
+        return Err(format!(
+            "the backup location records that this restore has happened, but no member has its data. Check --data-dir \
+             and its mount on every member; {ALREADY_USED}"
+        ));
+    }
+    if let Err(reason) = &backups
+        && !agreement::has_survivor(members)
+    {
+        return Err(format!(
+            "no member has data, and the backups cannot be read, so this restore may have happened before ({reason}). \
+             Repair the backup location, or remove it from the settings"
+        ));
+    }
+    let has_used_point =
+        setting.has_used_point(&marks) || agreement::reports(members).any(|(_, own)| own.has_used_point);
+    let mut job =
+        Job { config: staged_config(config, staging), point, has_used_point, members: members.clone(), backups };
     for (spare, _) in agreement::reports(members).filter(|(_, report)| report.is_spare) {
         job.config.initial_cluster.remove(spare);
     }
@@ -92,7 +117,7 @@ pub(super) async fn stage(
     let restore = move || {
         let from = &config.startup().restore_from;
         let restored = match source {
-            Source::Backups => job.restore_backups(from, |revision, voters| job.check(revision, voters)),
+            Source::Backups => job.restore_backups(from, |meta, voters| job.check(meta, voters)),
             Source::File => job.restore_file(from.into()),
             Source::Etcd => job.restore_file(copy),
             Source::Survivor => {
@@ -111,9 +136,15 @@ pub(super) fn stage_own_backup(config: &Config, staging: &Staging) -> Result<(),
     let location =
         config.backup.dir.as_ref().map_or_else(|| config.backup.url.clone(), |dir| dir.display().to_string());
     let backups = backup::open(&location, &config.encryption).map(|(_, catalog)| catalog);
-    let job = Job { config: staged_config(config, staging), point: None, members: Members::new(), backups };
+    let job = Job {
+        config: staged_config(config, staging),
+        point: None,
+        has_used_point: false,
+        members: Members::new(),
+        backups,
+    };
     tracing::warn!(from = location, "this member has no data; restoring its newest backup");
-    let check = |revision: i64, voters: &[Vec<String>]| match job.backups_revision()? {
+    let check = |&Meta { revision, .. }: &Meta, voters: &[Vec<String>]| match job.backups_revision()? {
         _ if voters.len() > 1 => Err(format!(
             "the backups come from a cluster of {} voters, which may still have its data. Replace this member in that \
              cluster, or use --restore-from",
@@ -133,30 +164,48 @@ fn staged_config(config: &Config, staging: &Staging) -> Config {
     Config { data_dir: Some(staging.data_dir.clone()), wal_dir: None, ..config.clone() }
 }
 
-/// Lists the cluster's own backups. Fails only if they record that the restore `id` has happened.
-fn read_own_backups(store: Option<&dyn BackupStore>, id: u64) -> Result<Result<Catalog, String>, String> {
-    let Some(store) = store else { return Ok(Ok(Catalog::default())) };
-    let objects = store.list().map_err(|error| error.to_string());
-    if objects.iter().flatten().any(|object| object.name == marker_name(id)) {
-        return Err(format!(
-            "the backup location records that this restore has happened, but no member has its data. Check --data-dir \
-             and its mount on every member; {ALREADY_USED}"
-        ));
+/// Lists the cluster's own backups, and the marks of restores beside them.
+fn read_own_backups(store: Option<&dyn BackupStore>) -> (Result<Catalog, String>, Vec<u64>) {
+    let objects = store.map_or(Ok(Vec::new()), BackupStore::list).map_err(|error| error.to_string());
+    let names = objects.iter().flatten().filter_map(|object| object.name.strip_prefix(MARKS));
+    let marks = names.filter_map(|name| u64::from_str_radix(name, 16).ok()).collect();
+    (objects.map(|objects| Catalog::from_objects(&objects)), marks)
+}
+
+fn describe(error: restore::Error) -> String {
+    match error {
+        // Its advice to clear the directories would hit the old data. The staged files go by themselves.
+        restore::Error::Incomplete { reason, .. } => reason,
+        error => error.to_string(),
     }
-    Ok(objects.map(|objects| Catalog::from_objects(&objects)))
 }
 
 impl Job {
-    /// Checks that the source's state at `revision` may replace the cluster's. `voters` has the peer URLs
-    /// of the cluster that the state comes from.
-    fn check(&self, revision: i64, voters: &[Vec<String>]) -> Result<(), String> {
-        if self.point.is_some() {
-            return Ok(());
-        }
+    /// Checks that the source's state may replace the cluster's. `voters` has the peer URLs of the cluster
+    /// that the state comes from.
+    fn check(&self, meta: &Meta, voters: &[Vec<String>]) -> Result<(), String> {
         let own_urls = url_strings(&self.config.initial_advertise_peer_urls);
         let is_own_cluster = voters.iter().flatten().any(|url| own_urls.contains(url));
-        let chosen = Chosen { revision, member_count: if is_own_cluster { voters.len() } else { 0 } };
-        agreement::check_nothing_is_lost(chosen, &self.members, &self.backups_revision())
+        let auth = Auth::new(meta.auth.clone());
+        let chosen = Chosen {
+            revision: meta.revision,
+            auth: (auth.revision(), auth.is_enabled()),
+            member_count: if is_own_cluster { voters.len() } else { 0 },
+            is_survivor: self.config.startup().restore_from == SURVIVOR,
+        };
+        let risks = agreement::find_risks(chosen, &self.members, &self.backups_revision());
+        let advice = match self.point {
+            _ if risks.is_empty() => return Ok(()),
+            Some(_) if !self.has_used_point => return Ok(()),
+            Some(_) => {
+                "An earlier restore had the same --restore-at, so remove it if it is left over. To go back to that \
+                        point again, name it in another way, or copy the source to another place"
+                    .to_owned()
+            }
+            None => format!("To restore it all the same, give every member --restore-at={}", meta.revision),
+        };
+        let risks = risks.join("; ");
+        Err(format!("the source ends at revision {}, and later writes could be lost: {risks}. {advice}", meta.revision))
     }
 
     fn backups_revision(&self) -> Result<i64, String> {
@@ -173,7 +222,7 @@ impl Job {
     fn restore_backups(
         &self,
         from: &str,
-        check: impl Fn(i64, &[Vec<String>]) -> Result<(), String>,
+        check: impl Fn(&Meta, &[Vec<String>]) -> Result<(), String>,
     ) -> Result<Restored, String> {
         let (store, catalog) = backup::open(from, &self.config.encryption)?;
         let is_replica = self.config.startup().restore_replica;
@@ -184,26 +233,27 @@ impl Job {
             let state = found.state.into_loaded();
             let (revision, membership) = (state.store.revision(), &state.applied_state.membership);
             let voters = membership.voter_ids().filter_map(|id| Some(membership.get_node(&id)?.peer_urls.clone()));
-            check(revision, &Vec::from_iter(voters))?;
+            check(&state.store.meta(), &Vec::from_iter(voters))?;
             Ok((state, self.bump(revision, found.highest_revision)))
         });
-        restored.map_err(|error| error.to_string())
+        restored.map_err(describe)
     }
 
     fn restore_file(&self, file: PathBuf) -> Result<Restored, String> {
         let mut source = restore::Source { file, ..restore::Source::default() };
-        let (revision, members) = restore::describe(&self.config, &source).map_err(|error| error.to_string())?;
+        let (meta, members) = restore::describe(&self.config, &source).map_err(describe)?;
+        let revision = meta.revision;
         if self.point.is_some_and(|point| point != RestorePoint::Revision(revision)) {
             return Err(format!("it has only one state, at revision {revision}; other points need a backup location"));
         }
         let voters = members.into_iter().filter(|member| !member.is_learner).map(|member| member.peer_urls);
-        self.check(revision, &Vec::from_iter(voters))?;
+        self.check(&meta, &Vec::from_iter(voters))?;
         source.bump_revision = Some(self.bump(revision, 0));
         let restored = match self.config.startup().restore_replica {
             true => restore::restore_replica(&self.config, &source, &|_, _| ()),
             false => restore::restore(&self.config, &source),
         };
-        restored.map_err(|error| error.to_string())
+        restored.map_err(describe)
     }
 
     /// Gives the member the cluster ID of its own backups, which a new member list would change. One
@@ -226,7 +276,7 @@ fn export_own_data(config: &Config, members: &Members, scratch: &Path, file: &Pa
     let Some(dir) = config.data_dir.as_ref().filter(|_| has_data) else {
         let errors = agreement::reports(members).filter(|(_, report)| !report.unreadable.is_empty());
         let errors: String = errors.map(|(name, report)| format!(" ({name}: {})", report.unreadable)).collect();
-        return Err(format!("no voter has readable data{errors}; check the mounts, or name a backup"));
+        return Err(format!("no voter has readable data{errors}; check the mounts and --spare, or name a backup"));
     };
     let member = StoppedMember::open_in(scratch, dir, config.wal_dir.as_deref(), &config.encryption)?;
     let LoadedState { store, applied_state } = member.replay()?.state;

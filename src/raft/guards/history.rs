@@ -43,7 +43,8 @@ struct Record {
     /// Set by `--force-new-cluster`: the ID of the history that it ended, or 0 if that had none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     parent: Option<u64>,
-    /// Set if the history began with an empty store: that time, in seconds since the Unix epoch.
+    /// Set if the history began with an empty store, or with a single member that restored itself: that
+    /// time, in seconds since the Unix epoch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     bootstrapped_at: Option<u64>,
 }
@@ -64,7 +65,7 @@ pub fn fork(store: &Store, random: u64) -> Command {
     cluster_records::write(KEY, &Record { id: random | 1, parent: Some(parent), bootstrapped_at: None })
 }
 
-/// Returns the time since the Unix epoch at which the history of `store` began, if it began empty.
+/// Returns the time since the Unix epoch at which the history of `store` began, if no operator chose it.
 pub(super) fn bootstrapped_at(store: &Store) -> Option<Duration> {
     cluster_records::read::<Record>(store, KEY)?.bootstrapped_at.map(Duration::from_secs)
 }
@@ -155,7 +156,8 @@ impl Node {
                 continue;
             }
             let is_empty = self.store().revision() <= 1 && self.lineage().is_some_and(|own| own.is_new);
-            let bootstrapped_at = is_empty.then(|| self.meter().clock.unix_time().as_secs());
+            let is_unattended = is_empty || self.replica.options.has_restored_itself;
+            let bootstrapped_at = is_unattended.then(|| self.meter().clock.unix_time().as_secs());
             let record = Record { id: random | 1, parent: None, bootstrapped_at };
             if let Err(error) = self.propose_as_leader(cluster_records::write(KEY, &record)).await {
                 tracing::debug!(%error, "cannot commit the history ID yet");

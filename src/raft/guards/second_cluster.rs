@@ -9,8 +9,9 @@
 //!
 //! A caller with another cluster ID proves nothing. It may be a newcomer with the wrong flags.
 //!
-//! The guard covers only a history that began with an empty store. With a restore or
-//! `--force-new-cluster`, an operator has chosen already, and the former members are outdated.
+//! The guard covers a history that began with an empty store, or with a single member that restored
+//! itself, possibly from a leftover setting. With any other restore or `--force-new-cluster`, an
+//! operator has chosen already, and the former members are outdated.
 //!
 //! # Unauthenticated callers
 //!

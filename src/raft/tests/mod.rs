@@ -224,6 +224,7 @@ async fn start_node_with_parts(
         initial_members: BTreeMap::from([(7, MemberInfo::default())]),
         contacts: Vec::new(),
         is_peer_port_open: false,
+        has_restored_itself: false,
         heartbeat_interval_ms: 100,
         election_timeout_ms: 1000,
         snapshot_count: 10_000,

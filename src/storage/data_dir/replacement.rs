@@ -9,9 +9,10 @@
 //! member/restore.ready/   the complete new member; the old files are moving to member/damaged-N
 //! member/restore.moving/  the old files are aside; the new ones are moving into place
 //!
-//! member/restores := (ID of a restore setting, as 16 hexadecimal digits "\n")*
+//! member/restores := (mark of a restore, as 16 hexadecimal digits "\n")*
 //! ```
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -36,7 +37,7 @@ pub struct Staging {
 }
 
 impl Lifecycle {
-    /// Returns the IDs of the restore settings that must not take effect again.
+    /// Returns the marks of the restores that must not happen again.
     pub fn restores(&self) -> Result<Vec<u64>, Error> {
         let path = self.entry(RESTORES);
         let text = read_evidence(&*self.disk, &path)?.unwrap_or_default();
@@ -45,14 +46,15 @@ impl Lifecycle {
         ids.map_err(|_| io_error("read", &path)(io::Error::other(advice)))
     }
 
-    /// Durably adds `id` to [`Lifecycle::restores`].
-    pub fn record_restore(&self, id: u64) -> Result<(), Error> {
-        self.write_file(&self.entry(RESTORES), self.record_with(id)?.as_bytes())
+    /// Durably adds `marks` to [`Lifecycle::restores`].
+    pub fn record_restore(&self, marks: &[u64]) -> Result<(), Error> {
+        self.write_file(&self.entry(RESTORES), self.record_with(marks)?.as_bytes())
     }
 
-    fn record_with(&self, id: u64) -> Result<String, Error> {
-        let earlier = self.restores()?.into_iter().filter(|earlier| *earlier != id);
-        Ok(earlier.chain([id]).map(|id| format!("{id:016x}\n")).collect())
+    fn record_with(&self, marks: &[u64]) -> Result<String, Error> {
+        assert!(!marks.is_empty(), "an empty record reads as corrupt");
+        let all: BTreeSet<u64> = self.restores()?.iter().chain(marks).copied().collect();
+        Ok(all.iter().map(|mark| format!("{mark:016x}\n")).collect())
     }
 
     /// Returns an empty place for the new member, on the file system of `member/`.
@@ -74,11 +76,11 @@ impl Lifecycle {
         remove_all(&*self.disk, &scratch).map_err(io_error("remove", &scratch))
     }
 
-    /// Durably decides that the staged member replaces this one, as the restore `id`.
+    /// Durably decides that the staged member replaces this one, and records `marks` with it.
     /// [`Lifecycle::install_staged`] carries that out.
-    pub fn commit_staging(&self, staging: &Staging, id: u64) -> Result<(), Error> {
+    pub fn commit_staging(&self, staging: &Staging, marks: &[u64]) -> Result<(), Error> {
         let staged = staging.data_dir.join(MEMBER);
-        self.write_file(&staged.join(RESTORES), self.record_with(id)?.as_bytes())?;
+        self.write_file(&staged.join(RESTORES), self.record_with(marks)?.as_bytes())?;
         let _locks = self.lock()?;
         self.rename(&staged, &self.entry(READY))?;
         // Otherwise a power cut could leave the directory under both names, and one gets deleted.
@@ -169,7 +171,7 @@ mod tests {
         let (dir, path) = (Lifecycle::new(Arc::new(disk.clone()), Path::new("/d"), None), "/d/member/restores");
         assert!(dir.restores().unwrap().is_empty());
         for id in [7, u64::MAX, u64::MAX] {
-            dir.record_restore(id).unwrap();
+            dir.record_restore(&[id]).unwrap();
         }
         assert_eq!(read(&disk, Path::new(path)), "0000000000000007\nffffffffffffffff\n");
         assert_eq!(dir.restores().unwrap(), [7, u64::MAX]);
@@ -191,7 +193,7 @@ mod tests {
                 let staging = dir.begin_staging().unwrap();
                 FILES.iter().for_each(|name| write(&disk, &staging.data_dir.join(MEMBER).join(name), "new"));
                 disk.set_faults(Faults { power_off_after: Some(steps), ..Faults::default() });
-                let result = dir.commit_staging(&staging, 7).and_then(|()| dir.install_staged());
+                let result = dir.commit_staging(&staging, &[7]).and_then(|()| dir.install_staged());
                 disk.crash(kept_fraction, steps);
                 disk.set_faults(Faults::default());
 

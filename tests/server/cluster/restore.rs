@@ -144,7 +144,7 @@ async fn lost_cluster_returns_from_its_backups_exactly_once() {
     // A member that has lost its disk neither restores nor starts empty.
     lose(&mut members[..1]);
     members[0].restart();
-    assert_refused(&mut members[0], "its cluster has been restored").await;
+    assert_refused(&mut members[0], "has taken part in a restore").await;
     remove(&members[1], "a").await;
     join(&mut members, 0).await;
     assert_replicated(&members, &keys(&["third"])).await;
@@ -222,8 +222,10 @@ async fn kill_after_any_step_ends_in_one_cluster() {
         (1, "joining the restored cluster"),
         (2, MOVED_ASIDE),
     ];
-    let snapshot = save_snapshot(root.path(), &members[0]);
+    let original = save_snapshot(root.path(), &members[0]);
     for (round, (victim, step)) in steps.into_iter().enumerate() {
+        let snapshot = path(root.path(), &format!("{round}.db"));
+        fs::copy(&original, &snapshot).unwrap();
         members.iter_mut().for_each(Member::kill);
         set_restore(&mut members, &snapshot, "2", &round.to_string());
         members.iter_mut().for_each(Member::restart);
@@ -247,9 +249,11 @@ async fn grown_cluster_needs_one_member_list_and_keeps_its_backup_location() {
     set_restore(&mut members, &path(root.path(), "backup"), "", "");
     members[0].restart();
     assert_refused(&mut members[0], "a running cluster has a member at the address of a").await;
+    members[0].listens_before_bootstrap = false;
+    members[0].restart();
+    assert_refused(&mut members[0], "a running cluster has a member at the address of a").await;
 
     lose(&mut members[1..]);
-    members[0].listens_before_bootstrap = false;
     set_restore(&mut members, &path(root.path(), "backup"), "", "all");
     members[0].restart();
     assert_refused(&mut members[0], "the cluster had 3 voters, but --initial-cluster names 1").await;
@@ -353,4 +357,82 @@ async fn first_member_of_a_grown_cluster_is_not_restored_alone() {
     members[0].environment.push(("KELSON_RESTORE_WHEN_EMPTY", "true".to_owned()));
     members[0].restart();
     assert_refused(&mut members[0], "the backups come from a cluster of 3 voters").await;
+}
+
+#[tokio::test]
+async fn leftover_settings_never_go_back_in_time_again() {
+    let root = tempfile::tempdir().unwrap();
+    let mut members = [Member::new(KELSON, root.path(), "a").started().await];
+    members[0].client().put("first", "v").await;
+    let snapshot = save_snapshot(root.path(), &members[0]);
+    members[0].kill();
+    set_restore(&mut members, &snapshot, "2", "one");
+    restart_all(&mut members).await;
+    let (seen, _) = members[0].client().put("second", "v").await;
+    members[0].kill();
+    for (id, reason) in [("", "settings have changed since"), ("two", "An earlier restore had the same --restore-at")] {
+        set_restore(&mut members, &snapshot, "2", id);
+        members[0].restart();
+        assert_refused(&mut members[0], reason).await;
+    }
+    set_restore(&mut members, "survivor", "", "two");
+    members[0].environment.push(("KELSON_RESTORE_REPLICA", "true".to_owned()));
+    assert_all_refuse(&mut members, "--restore-replica needs a running etcd").await;
+
+    // The volume is mounted one level too deep.
+    fs::create_dir(members[0].data.join("mount")).unwrap();
+    let (in_place, too_deep) = (members[0].data.join("member"), members[0].data.join("mount/member"));
+    fs::rename(&in_place, &too_deep).unwrap();
+    set_restore(&mut members, &snapshot, "2", "one");
+    assert_all_refuse(&mut members, "mount/member holds a member's files").await;
+    fs::rename(&too_deep, &in_place).unwrap();
+    restart_all(&mut members).await;
+    assert_eq!(members[0].client().all(0).await.unwrap(), (keys(&["first", "second"]), seen));
+}
+
+#[tokio::test]
+async fn member_that_has_served_since_the_agreement_does_not_follow() {
+    let root = tempfile::tempdir().unwrap();
+    let mut members = cluster(root.path(), &[]).await;
+    let snapshot = save_snapshot(root.path(), &members[0]);
+    members.iter_mut().for_each(Member::kill);
+    // The seed swaps its data, and then fails on a file that it opens only afterwards.
+    set_restore(&mut members, &snapshot, "", "");
+    members[0].environment.push(("KELSON_AUDIT_LOG", path(root.path(), "absent/audit.log")));
+    members.iter_mut().for_each(Member::restart);
+    assert_refused(&mut members[0], MOVED_ASIDE).await;
+
+    members[1..].iter_mut().for_each(Member::kill);
+    set_restore(&mut members[1..], "", "", "");
+    restart_all(&mut members[1..]).await;
+    members[1].client().put("second", "v").await;
+    assert_replicated(&members[1..], &keys(&["second"])).await;
+
+    members[1..].iter_mut().for_each(Member::kill);
+    set_restore(&mut members, &snapshot, "", "");
+    members.iter_mut().for_each(Member::restart);
+    for member in &mut members[1..] {
+        assert_refused(member, "this one has taken writes since then").await;
+    }
+}
+
+#[tokio::test]
+async fn first_member_that_restores_itself_again_stops_when_its_cluster_returns() {
+    let root = tempfile::tempdir().unwrap();
+    let mut members = ["a", "b", "c"].map(|name| Member::new(KELSON, root.path(), name));
+    members[0].start_alone();
+    members[0].ready().await;
+    let snapshot = save_snapshot(root.path(), &members[0]);
+    members[0].kill();
+    set_restore(&mut members[..1], &snapshot, "", "");
+    restart_all(&mut members[..1]).await;
+    for added in 1..3 {
+        join(&mut members[..=added], added).await;
+    }
+    members[1..].iter_mut().for_each(Member::kill);
+    lose(&mut members[..1]);
+    restart_all(&mut members[..1]).await;
+    members[1..].iter_mut().for_each(Member::restart);
+    let (code, log) = members[0].wait_for_exit().await;
+    assert!(code == Some(1) && log.contains("has bootstrapped a second cluster"), "{code:?}: {log}");
 }

@@ -239,6 +239,7 @@ async fn start_with_session(session_id: u64, storage: &MemberStorage) -> Arc<Nod
         initial_members: BTreeMap::new(),
         contacts: Vec::new(),
         is_peer_port_open: false,
+        has_restored_itself: false,
         heartbeat_interval_ms: 100,
         election_timeout_ms: 1000,
         snapshot_count: 10_000,

@@ -282,8 +282,9 @@ impl Replayer {
 
 impl Target for Replayer {
     const START_OVER: &str = "Check that --from names the cluster that the clients use. Then restore the copy from a new \
-                              snapshot, and allow no other writes to it. Restore kelson with --replica. For etcd, \
-                              export with --bump-revision 0, and run this command before the shortest lease expires";
+                              snapshot, and allow no other writes to it. Restart kelson with --restore-from, \
+                              --restore-replica and a new --restore-id. For etcd, export with --bump-revision 0, and \
+                              run this command before the shortest lease expires";
 
     const FINISHES_WITHOUT_SOURCE: bool = false;
 
