@@ -1,6 +1,6 @@
 //! The runs of the recovery suite, as lists of steps.
 
-use self::Source::{Backups, BackupsAtPoint, LiveServer, Snapshot};
+use self::Source::{Backups, BackupsAtPoint, FirstTimeline, LiveServer, Snapshot};
 use self::Step::{
     ForceNewCluster, Lag, LoseAll, LoseOne, LoseOthers, Recover, Restart, RestoreCommand, RestoreSetting,
     RestoreWhenEmpty, Save, StaleSetting, StopBackups, Wipe, WipeAll,
@@ -15,6 +15,8 @@ pub enum Source {
     Backups,
     /// The revision of [`Save`] in the backup location.
     BackupsAtPoint,
+    /// The same in the oldest timeline. A command needs that name if the location has several cluster IDs.
+    FirstTimeline,
     /// The URL of another cluster, which serves the snapshot.
     LiveServer,
     /// The member with the newest data.
@@ -83,8 +85,13 @@ static PLANS: &[Plan] = &[
     backed_up("backup-newest", 3, &[Save, StopBackups, LoseAll, RestoreCommand(Backups, 3)]),
     backed_up(
         "backup-twice",
+        1,
+        &[Save, LoseAll, RestoreCommand(BackupsAtPoint, 1), LoseAll, RestoreCommand(BackupsAtPoint, 1)],
+    ),
+    backed_up(
+        "backup-timeline",
         3,
-        &[Save, LoseAll, RestoreCommand(BackupsAtPoint, 3), LoseAll, RestoreCommand(BackupsAtPoint, 3)],
+        &[Save, LoseAll, RestoreCommand(BackupsAtPoint, 3), LoseAll, RestoreCommand(FirstTimeline, 3)],
     ),
     plain("recover", 3, &[Lag, LoseOthers, Recover]),
     plain("force-new-cluster", 3, &[Lag, LoseOthers, ForceNewCluster, Restart]),

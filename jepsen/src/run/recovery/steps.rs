@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::Context;
+
 use super::fixture::Fixture;
 use super::plans::{Source, Step};
 use crate::check::recovery::{RESTORE, WIPE};
@@ -167,13 +169,21 @@ fn start_survivor(fixture: &mut Fixture, flag: &str) -> anyhow::Result<String> {
 }
 
 /// Returns the path of a source that is stored, and the revision that selects a state in it.
-fn locate(fixture: &Fixture, source: Source) -> (String, Option<i64>) {
-    match source {
+fn locate(fixture: &Fixture, source: Source) -> anyhow::Result<(String, Option<i64>)> {
+    Ok(match source {
         Source::Snapshot | Source::LiveServer => (fixture.temporary(SNAPSHOT_FILE).display().to_string(), None),
         Source::Backups => (fixture.backups(), None),
         Source::BackupsAtPoint => (fixture.backups(), Some(fixture.point)),
+        Source::FirstTimeline => {
+            let names = std::fs::read_dir(fixture.backups())?.map(|entry| Ok(entry?.file_name().display().to_string()));
+            let names = names.collect::<std::io::Result<Vec<_>>>()?;
+            // A timeline's name is a cluster ID and a time.
+            let oldest = names.iter().filter_map(|name| Some((name.split_once('-')?.1, name))).min();
+            let (_, name) = oldest.context("the backup location has no timeline")?;
+            (format!("{}/{name}", fixture.backups()), Some(fixture.point))
+        }
         Source::Survivor => ("survivor".into(), None),
-    }
+    })
 }
 
 /// Creates the data directory of one member of a new cluster. `command` names the tool and its source.
@@ -184,7 +194,7 @@ async fn create_member(fixture: &Fixture, member: u32, members: &[u32], command:
 }
 
 async fn run_restore(fixture: &mut Fixture, source: Source, members: Vec<u32>) -> anyhow::Result<String> {
-    let (path, revision) = locate(fixture, source);
+    let (path, revision) = locate(fixture, source)?;
     let mut command = match source {
         Source::Snapshot => vec!["snapshot".into(), "restore".into(), path],
         _ => vec!["restore".into(), format!("--from={path}")],
@@ -209,7 +219,7 @@ async fn run_recover(fixture: &mut Fixture) -> anyhow::Result<String> {
 
 /// Gives every member the same `--restore-from` and the full `--initial-cluster`.
 async fn give_setting(fixture: &mut Fixture, source: Source) -> anyhow::Result<()> {
-    let (mut location, revision) = locate(fixture, source);
+    let (mut location, revision) = locate(fixture, source)?;
     if source == Source::LiveServer {
         let machine = fixture.plan.members;
         // This spelling keeps the snapshot's revision, as etcd does.
