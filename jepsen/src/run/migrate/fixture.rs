@@ -281,7 +281,8 @@ impl Fixture {
             let mut arguments = vec!["snapshot".into(), "restore".into(), file.clone()];
             arguments.extend(member.directory_flags());
             arguments.push(format!("--initial-cluster={}", member.launch.initial_cluster));
-            arguments.push(if is_replica { "--replica" } else { "--bump-revision=0" }.to_owned());
+            // A migration loses no write, so it keeps the revisions and the watches can resume.
+            arguments.push(if is_replica { "--replica" } else { "--bump-revision=0" }.into());
             self.run(&arguments).await?;
         }
         Ok(())
