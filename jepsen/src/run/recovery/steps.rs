@@ -230,7 +230,9 @@ async fn give_setting(fixture: &mut Fixture, source: Source) -> anyhow::Result<(
         location = fixture.cluster.url(machine);
     }
     let mut flags = vec![format!("--restore-from={location}")];
-    flags.extend(revision.map(|revision| format!("--restore-at={revision}")));
+    // A point that is spelt like an earlier one counts as left over.
+    let zeros = if fixture.settings > 0 { "0" } else { "" };
+    flags.extend(revision.map(|revision| format!("--restore-at={zeros}{revision}")));
     flags.extend((fixture.settings > 0).then(|| format!("--restore-id=again-{}", fixture.settings)));
     fixture.settings += 1;
     fixture.configure(flags);
