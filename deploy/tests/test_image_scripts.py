@@ -95,6 +95,27 @@ class Scripts(Case):
         kill(second.process)
         self.wait_until(lambda: not first.succeeds("healthcheck", OPEN | {"ETCDCTL_COMMAND_TIMEOUT": "1s"}))
 
+    def test_restore_setting_takes_precedence_and_sets_the_password_again(self) -> None:
+        pods = self.cluster(3, OPEN)
+        pods[0].ctl("put", "key", "value")
+        snapshot = str(self.root / "open.db")
+        pods[0].ctl("snapshot", "save", snapshot)
+        for pod in pods:
+            kill(pod.process)
+            pod.start(PROTECTED)
+        for pod in pods:
+            self.assert_protected(pod)
+        for pod in pods:
+            kill(pod.process)
+        shutil.rmtree(pods[2].root / "bitnami/etcd/data")
+        # The script must not try this missing file on the empty volume.
+        leftover = {"ETCD_START_FROM_SNAPSHOT": "yes", "ETCD_INIT_SNAPSHOT_FILENAME": "absent.db"}
+        for pod in pods:
+            pod.start(PROTECTED | leftover | {"KELSON_RESTORE_FROM": snapshot, "KELSON_RESTORE_AT": "2"})
+        for pod in pods:
+            self.assert_protected(pod)
+        self.assertIn("value", pods[2].ctl(f"--user=root:{PASSWORD}", "get", "key"))
+
     def test_password_is_set_again_after_a_run_without_one(self) -> None:
         (pod,) = self.cluster(1, {"ETCD_ROOT_PASSWORD": "old"})
         pod.ctl("--user=root:old", "auth", "disable")
