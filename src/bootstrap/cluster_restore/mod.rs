@@ -91,7 +91,7 @@ pub fn log_used_setting() {
 pub fn resume(config: &Config) -> Result<(), Error> {
     let Some(dir) = config.data_dir.as_ref().map(|dir| lifecycle(config, dir)) else { return Ok(()) };
     dir.discard_staging()?;
-    let Some(staged) = dir.uninstalled_member() else { return Ok(()) };
+    let Some(staged) = dir.uninstalled_member()? else { return Ok(()) };
     if config.startup().restore_from.is_empty() && !config.startup().restore_when_empty {
         return Err(Error::Initial(format!(
             "a restore was interrupted while it moved {} into place: start this member with the same --restore-from \
@@ -108,7 +108,7 @@ pub async fn record_in_backups(setting: Setting, backups: &Arc<dyn BackupStore>)
     let backups = backups.clone();
     let put = move || setting.marks().iter().try_for_each(|mark| backups.put(&format!("{MARKS}{mark:016x}"), b"1\n"));
     // The restored cluster must not wait for its backup location, which may be what has failed.
-    if let Ok(Err(error)) = blocking::spawn(put).await {
+    if let Err(error) = blocking::spawn(put).await.map_err(std::io::Error::other).flatten() {
         tracing::error!(%error, "cannot record the restore in the backup location; remove --restore-from soon");
     }
 }

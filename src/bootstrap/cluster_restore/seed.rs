@@ -1,16 +1,17 @@
 //! The seed's work in a cluster restore: builds the restored member from a backup location, a snapshot
 //! file, a running etcd or its own data. It writes only to the staging directory.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::agreement::{self, Chosen, Members};
 use super::{ALREADY_USED, MARKS, Setting, Status};
-use crate::backup::catalog::{Catalog, RestorePoint};
+use crate::backup::catalog::{Catalog, RestorePoint, parse_timeline};
 use crate::backup::read::Workspace;
 use crate::backup::restore::restore_in;
-use crate::backup::store::BackupStore;
+use crate::backup::store::{BackupStore, ObjectInfo};
 use crate::backup::{self, parse_at};
 use crate::base::blocking;
 use crate::base::clock::Clock;
@@ -166,10 +167,18 @@ fn staged_config(config: &Config, staging: &Staging) -> Config {
 
 /// Lists the cluster's own backups, and the marks of restores beside them.
 fn read_own_backups(store: Option<&dyn BackupStore>) -> (Result<Catalog, String>, Vec<u64>) {
-    let objects = store.map_or(Ok(Vec::new()), BackupStore::list).map_err(|error| error.to_string());
+    let objects = store.map_or(Ok(Vec::new()), list_completely).map_err(|error| error.to_string());
     let names = objects.iter().flatten().filter_map(|object| object.name.strip_prefix(MARKS));
     let marks = names.filter_map(|name| u64::from_str_radix(name, 16).ok()).collect();
     (objects.map(|objects| Catalog::from_objects(&objects)), marks)
+}
+
+/// Fails if the listing has skipped a directory that may hold later writes or marks.
+fn list_completely(store: &dyn BackupStore) -> io::Result<Vec<ObjectInfo>> {
+    let objects = store.list()?;
+    let is_needed = |name: &str| parse_timeline(name).is_some() || MARKS.strip_suffix('/') == Some(name);
+    let skipped = store.unreadable_groups().into_iter().find(|(name, _)| is_needed(name));
+    skipped.map_or(Ok(objects), |(_, error)| Err(error))
 }
 
 fn describe(error: restore::Error) -> String {

@@ -28,16 +28,20 @@ pub fn write_evidence(disk: &dyn Disk, path: &Path, evidence: &str) -> io::Resul
 
 /// Returns the text of the marker at `path`, or `None` if there is no marker.
 pub fn read_evidence(disk: &dyn Disk, path: &Path) -> Result<Option<String>, Error> {
-    // Opening the directory reports these with their remedy.
-    let is_unusable = |kind| matches!(kind, ErrorKind::NotADirectory | ErrorKind::PermissionDenied);
+    if !exists(disk, path)? {
+        return Ok(None);
+    }
+    let text = fs::read(disk, path).map_err(io_error("read", path))?;
+    let text = String::from_utf8_lossy(&text);
+    Ok(Some(if text.is_empty() { "see the log of an earlier start" } else { text.trim() }.to_owned()))
+}
+
+/// Looks for an entry of a data directory that has not been opened yet.
+pub(super) fn exists(disk: &dyn Disk, path: &Path) -> Result<bool, Error> {
     match disk.exists(path) {
-        Ok(true) => {
-            let text = fs::read(disk, path).map_err(io_error("read", path))?;
-            let text = String::from_utf8_lossy(&text);
-            Ok(Some(if text.is_empty() { "see the log of an earlier start" } else { text.trim() }.to_owned()))
-        }
-        Err(error) if !is_unusable(error.kind()) => Err(io_error("open", path)(error)),
-        Ok(false) | Err(_) => Ok(None),
+        // Opening the directory reports these with their remedy.
+        Err(error) if matches!(error.kind(), ErrorKind::NotADirectory | ErrorKind::PermissionDenied) => Ok(false),
+        exists => exists.map_err(io_error("open", path)),
     }
 }
 

@@ -17,6 +17,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::error::io_error;
+use super::lost_member::exists;
 use super::{Error, LOCK, Lifecycle, MEMBER, Stage, ensure_dir, is_same_dir, kind, list, read_evidence, remove_all};
 use crate::storage::fs;
 
@@ -68,8 +69,7 @@ impl Lifecycle {
     /// Deletes a new member that has not been committed, and its temporary files.
     pub fn discard_staging(&self) -> Result<(), Error> {
         let scratch = self.entry(SCRATCH);
-        // Opening the directory reports one that cannot be entered, with its remedy.
-        if !self.disk.exists(&scratch).unwrap_or(false) {
+        if !exists(&*self.disk, &scratch)? {
             return Ok(());
         }
         let _locks = self.lock()?;
@@ -88,8 +88,13 @@ impl Lifecycle {
     }
 
     /// Returns the directory of a committed member that is not in place yet.
-    pub fn uninstalled_member(&self) -> Option<PathBuf> {
-        [READY, MOVING].map(|name| self.entry(name)).into_iter().find(|dir| self.disk.exists(dir).unwrap_or(false))
+    pub fn uninstalled_member(&self) -> Result<Option<PathBuf>, Error> {
+        for dir in [READY, MOVING].map(|name| self.entry(name)) {
+            if exists(&*self.disk, &dir)? {
+                return Ok(Some(dir));
+            }
+        }
+        Ok(None)
     }
 
     /// Moves the old member aside and the committed one into place, or finishes an interrupted call.
@@ -198,7 +203,7 @@ mod tests {
                 disk.set_faults(Faults::default());
 
                 dir.discard_staging().unwrap();
-                if dir.uninstalled_member().is_some() {
+                if dir.uninstalled_member().unwrap().is_some() {
                     dir.install_staged().unwrap();
                 }
                 let is_restored = dir.restores().unwrap() == [7];

@@ -436,3 +436,21 @@ async fn first_member_that_restores_itself_again_stops_when_its_cluster_returns(
     let (code, log) = members[0].wait_for_exit().await;
     assert!(code == Some(1) && log.contains("has bootstrapped a second cluster"), "{code:?}: {log}");
 }
+
+#[tokio::test]
+async fn unreadable_part_of_the_backup_location_is_not_taken_for_empty() {
+    let root = tempfile::tempdir().unwrap();
+    let mut source = Member::new(KELSON, root.path(), "source").started().await;
+    let snapshot = save_snapshot(root.path(), &source);
+    source.kill();
+    let mut members = [Member::new(KELSON, root.path(), "a").with_flags(&backup_flags(root.path()))];
+    set_restore(&mut members, &snapshot, "", "");
+    fs::create_dir(root.path().join("backup")).unwrap();
+    for name in ["0000000000000007-20261219T010733.123Z", "restores"] {
+        // Not even root can list a link to itself.
+        let link = root.path().join("backup").join(name);
+        std::os::unix::fs::symlink(&link, &link).unwrap();
+        assert_all_refuse(&mut members, "the backups cannot be read").await;
+        fs::remove_file(&link).unwrap();
+    }
+}
