@@ -229,6 +229,8 @@ pub struct ConfirmResponse {
     pub transfer_format: u32,
     #[prost(fixed64, repeated, tag = "11")]
     pub received_files: ::prost::alloc::vec::Vec<u64>,
+    #[prost(bool, tag = "12")]
+    pub is_encrypted: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Lineage {
@@ -384,6 +386,8 @@ pub struct MembersResponse {
     pub confirmed: bool,
     #[prost(message, optional, tag = "6")]
     pub lineage: ::core::option::Option<Lineage>,
+    #[prost(bool, tag = "7")]
+    pub is_encrypted: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HashKvRequest {

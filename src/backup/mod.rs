@@ -30,7 +30,7 @@ pub mod store;
 pub mod timestamp;
 mod uploader;
 pub mod verify;
-mod volume;
+pub(crate) mod volume;
 
 use std::fmt;
 use std::io;
@@ -153,7 +153,6 @@ impl fmt::Display for RestoredState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (revision, time) = (self.state.store().revision(), timestamp::format(self.unix_millis));
         write!(f, "revision {revision}, as of {time}, from {}", self.base.name)?;
-        self.warnings.iter().try_for_each(|warning| write!(f, "\nwarning: {warning}"))?;
         self.corruptions
             .iter()
             .try_for_each(|corruption| write!(f, "\nwarning: skipped an unreadable file: {corruption}"))

@@ -4,7 +4,7 @@
 use std::cmp::Ordering;
 use std::io;
 
-use super::catalog::{BaseBackup, Catalog, RestorePlan, RestorePoint, Segment, Timeline};
+use super::catalog::{BaseBackup, Catalog, RestorePlan, RestorePoint, Segment};
 use super::read::{self, Phase, ReadError, Workspace};
 use super::segment::Record;
 use super::store::BackupStore;
@@ -26,8 +26,6 @@ pub struct RestoredState {
     pub highest_revision: i64,
     /// Unreadable objects that the restore worked around, each with its error.
     pub corruptions: Vec<String>,
-    /// Reasons why this state may be older than the one that was requested.
-    pub warnings: Vec<String>,
 }
 
 /// The reason why a restore has failed.
@@ -123,14 +121,13 @@ fn rebuild(
             unix_millis,
             highest_revision: catalog.highest_revision,
             corruptions,
-            warnings: Vec::new(),
         };
         let total_bytes = expected.iter().map(|segment| segment.bytes).sum();
         let stop = match restored.replay(store, &segments, target, workspace, total_bytes) {
             Ok(()) if restored.state.store().revision() < revision_min || restored.state.index() < index_min => {
                 Stop::Loss("a later base backup is unreadable".to_owned())
             }
-            Ok(()) => return Ok(RestoredState { warnings: find_warnings(catalog, &restored, target), ..restored }),
+            Ok(()) => return check_complete(catalog, &restored, target).map(|()| restored).map_err(Failure::Other),
             Err(stop) => stop,
         };
         match stop {
@@ -167,30 +164,44 @@ fn expected_segments<'a>(segments: &'a [Segment], base: &BaseBackup, target: Res
     expected
 }
 
-/// Returns the reasons why `restored` may lack writes from before `target`.
-fn find_warnings(catalog: &Catalog, restored: &RestoredState, target: RestorePoint) -> Vec<String> {
+/// Fails if the catalog shows that `restored` may lack writes from before `target`.
+fn check_complete(catalog: &Catalog, restored: &RestoredState, target: RestorePoint) -> Result<(), String> {
     let (index, revision) = (restored.state.index(), restored.state.store().revision());
-    let warning = |timeline: &Timeline| match (target, timeline.name.cmp(&restored.timeline)) {
-        (RestorePoint::Time(millis), Ordering::Equal) => {
-            let has_next_entry = timeline.segments.iter().any(|segment| segment.last > index);
-            let is_unchanged = |base: &BaseBackup| base.unix_millis >= millis && base.revision == revision;
-            (restored.unix_millis < millis && !has_next_entry && !timeline.bases.iter().any(is_unchanged)).then(|| {
-                let [end, time] = [restored.unix_millis, millis].map(timestamp::format);
-                let what = if timeline.end_unix_millis() < millis { "the backup" } else { "the backup's log" };
-                format!("{what} ends at {end}, before the requested time {time}; any writes in between are missing")
-            })
+    for timeline in &catalog.timelines {
+        match (target, timeline.name.cmp(&restored.timeline)) {
+            (RestorePoint::Time(millis), Ordering::Equal) if restored.unix_millis < millis => {
+                let has_next_entry = timeline.segments.iter().any(|segment| segment.last > index);
+                let is_unchanged = |base: &BaseBackup| base.unix_millis >= millis && base.revision == revision;
+                if !has_next_entry && !timeline.bases.iter().any(is_unchanged) {
+                    let [end, time] = [restored.unix_millis, millis].map(timestamp::format);
+                    let what = if timeline.end_unix_millis() < millis { "the backup" } else { "the backup's log" };
+                    return Err(format!(
+                        "{what} ends at {end}, before the requested time {time}, so it lacks any writes in between. To \
+                         restore that earlier state, give its revision, {revision}, in place of the time"
+                    ));
+                }
+            }
+            (RestorePoint::Newest, Ordering::Greater) => {
+                return Err(format!(
+                    "the newest timeline, {}, has no base backup. To restore the state from before it, append /{} to \
+                     the location",
+                    timeline.name, restored.timeline
+                ));
+            }
+            // A restore normally raises the revision, so the later timeline may be a cluster that started empty.
+            (RestorePoint::Newest, Ordering::Less) if timeline.revision() > revision => {
+                return Err(format!(
+                    "the newest timeline, {}, ends at revision {revision}, but the earlier timeline {} reaches revision \
+                     {}. Choose one, and append its name to the location",
+                    restored.timeline,
+                    timeline.name,
+                    timeline.revision()
+                ));
+            }
+            _ => {}
         }
-        (RestorePoint::Newest, Ordering::Greater) => {
-            Some(format!("skipped the newer timeline {}, which has no base backup", timeline.name))
-        }
-        (RestorePoint::Newest, Ordering::Less) if timeline.revision() > revision => Some(format!(
-            "the earlier timeline {} reaches revision {}; to restore that one, append its name to --from",
-            timeline.name,
-            timeline.revision()
-        )),
-        _ => None,
-    };
-    catalog.timelines.iter().filter_map(warning).collect()
+    }
+    Ok(())
 }
 
 /// The two base backups that [`restore_and_compare`] examined.

@@ -35,9 +35,15 @@ pub struct VolumeGuard {
 impl VolumeGuard {
     /// Returns `None` unless the member has both a data directory and a backup directory.
     pub fn new(config: &Config) -> Option<Self> {
-        let dir = config.backup.url.strip_prefix("file://").map(Path::new).or(config.backup.dir.as_deref())?;
+        let dir = config.backup.local_dir()?;
         let record = config.data_dir.as_ref()?.join("member/backup-volume");
         Some(Self { dir: dir.components().collect(), record, has_warned: Mutex::new(false) })
+    }
+
+    /// Returns true if this member has never used the directory. Does not open that directory.
+    pub fn is_first_use(&self) -> bool {
+        let dir = std::path::absolute(&self.dir).unwrap_or_default().display().to_string();
+        self.recorded().is_ok_and(|recorded| recorded.is_none_or(|recorded| recorded.dir != dir))
     }
 
     /// Checks the volume, and records it beside the member's `files` if it is new. Blocks.

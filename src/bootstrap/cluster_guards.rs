@@ -1,7 +1,7 @@
 //! Startup checks of a member against its cluster's history: the rollback marker
 //! (`raft::guards::rollback`), the marker of a second cluster (`raft::guards::second_cluster`), the
-//! history ID (`raft::guards::history`) and the origin of a restored cluster
-//! (`raft::transport::restore_digest`).
+//! history ID (`raft::guards::history`), the cluster's encryption (`raft::guards::encryption`) and the
+//! origin of a restored cluster (`raft::transport::restore_digest`).
 
 use std::io;
 use std::path::Path;
@@ -12,17 +12,17 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 
 use super::commands;
-use super::identity::{other_peer_urls, url_strings};
+use super::identity::{load_ids, other_peer_urls, url_strings};
 use super::recover::MemberStorage;
 use crate::base::blocking;
 use crate::bootstrap::Error;
-use crate::config::Config;
-use crate::proto::peer::ProbeRequest;
+use crate::config::{Config, Encryption};
+use crate::proto::peer::{MembersResponse, ProbeRequest};
 use crate::raft::Identity;
 use crate::raft::guards::member_files::{
     HISTORY_FILE, MemberFiles, ORIGIN_FILE, ROLLED_BACK_FILE, SECOND_CLUSTER_FILE,
 };
-use crate::raft::guards::{history, second_cluster};
+use crate::raft::guards::{encryption, history, second_cluster};
 use crate::raft::transport::lineage::Lineage;
 use crate::raft::transport::restore_digest::Origin;
 use crate::raft::transport::{Dial, REMOVED, call_once, fetch_members, response_timeout};
@@ -114,6 +114,29 @@ pub async fn reject_other_history(config: &Config, disk: &dyn Disk, dial: &Arc<d
     let message = format!("{message}. This moves the data away: {}", commands::set_aside(config));
     // A supervisor must not restart such a member, which could form a second quorum.
     Err(if was_forced_out { Error::Removed(format!("{REMOVED}: {message}")) } else { Error::Recovery(message) })
+}
+
+/// Rejects a member without a key setting if every other voter responds that it encrypts its data.
+/// Ends at the first one that does not.
+///
+/// # Errors
+/// [`Error::Recovery`].
+pub async fn reject_missing_key(config: &Config, opened: &MemberStorage, dial: &Arc<dyn Dial>) -> Result<(), Error> {
+    let ids = opened.data_dir.as_ref().filter(|_| config.encryption == Encryption::default()).map(load_ids);
+    let Some((me, cluster_id)) = ids.transpose()?.flatten() else { return Ok(()) };
+    let (membership, timeout) = (&opened.applied_state.membership, response_timeout(&**dial));
+    let others = membership.voter_ids().filter(|id| *id != me).filter_map(|id| membership.get_node(&id));
+    let lists: FuturesUnordered<_> = others
+        .map(|voter| {
+            tokio::time::timeout(timeout, fetch_members(dial.clone(), voter.peer_urls.clone(), false, timeout))
+        })
+        .collect();
+    let is_encrypted =
+        |list| matches!(list, Ok(Ok(MembersResponse { is_encrypted: true, cluster_id: id, .. })) if id == cluster_id);
+    if !lists.is_empty() && lists.all(|list| std::future::ready(is_encrypted(list))).await {
+        return Err(Error::Recovery(encryption::describe("all other voters encrypt their data")));
+    }
+    Ok(())
 }
 
 /// Determines the lineage of the recovered data, and brings the history file up to date.

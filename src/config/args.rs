@@ -68,24 +68,8 @@ impl Config {
         args: impl IntoIterator<Item = OsString>,
         env: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Parsed, Error> {
-        let args: Vec<_> = args.into_iter().collect();
         let env: Vec<_> = env.into_iter().collect();
-        Self::parse_input(args.clone(), &env).or_else(|error| {
-            // etcd 3.7 and kelson 0.2.0 ignore these variables, so they must not prevent a start.
-            let mut current = env.clone();
-            current.retain(|(name, _)| !name.to_string_lossy().starts_with("ETCD_EXPERIMENTAL_"));
-            // A file replaces the variables, and may be a pipe that a second read finds empty.
-            let has_file = args.iter().any(|arg| arg.to_string_lossy().contains(CONFIG_FILE))
-                || env.iter().any(|(name, value)| name == CONFIG_FILE_VARIABLE && !value.is_empty());
-            if current.len() < env.len()
-                && !has_file
-                && let Ok(Parsed::Run { config, mut warnings, given }) = Self::parse_input(args, &current)
-            {
-                warnings.push(format!("ignoring all ETCD_EXPERIMENTAL_ variables: {error}"));
-                return Ok(Parsed::Run { config, warnings, given });
-            }
-            Err(error)
-        })
+        Self::parse_input(args.into_iter().collect(), &env)
     }
 
     fn parse_input(args: Vec<OsString>, raw_env: &[(OsString, OsString)]) -> Result<Parsed, Error> {
@@ -93,11 +77,8 @@ impl Config {
         let mut builder = ConfigBuilder::default();
         let mut config_file = None;
         let mut deferred = BTreeMap::new();
-        let mut last_values = BTreeMap::new();
-        for arg in split_args(args)? {
-            if let Some(value) = arg.value.clone().filter(|value| !value.is_empty()) {
-                last_values.insert(arg.name.clone(), value);
-            }
+        let args = split_args(args)?;
+        for arg in args.iter().cloned() {
             match (arg.name.as_str(), arg.value) {
                 ("help" | "h", _) => return Ok(Parsed::Help),
                 ("version", value) => {
@@ -115,7 +96,10 @@ impl Config {
         if let Some(path) = &config_file {
             characters::check_path("--config-file", path).map_err(Error::Invalid)?;
             let ignored = std::mem::replace(&mut builder, file::read(Path::new(&path)).map_err(Error::Invalid)?);
-            protections::check_ignored_flags(&mut builder, &ignored);
+            for name in ignored.given() {
+                let mistake = format!("--{name} is ignored with a configuration file");
+                values::check_ignored_retention(&mut builder, name, false, &mistake);
+            }
             let named_dir = ignored.config.data_dir.clone().filter(|_| ignored.is_given("data-dir"));
             builder.config.startup_mut().ignored_data_dirs.extend(named_dir);
             let has_variables = env.iter().any(|(name, value)| name != CONFIG_FILE_VARIABLE && !value.is_empty());
@@ -133,7 +117,9 @@ impl Config {
                 set_from_args(&mut builder, &name, value)?;
             }
             set_from_env(&mut builder, &env)?;
-            protections::check_empty_flags(&mut builder, &last_values);
+        }
+        for RawFlag { name, value } in &args {
+            protections::check_flag(&mut builder, name, value.as_deref().unwrap_or("true"), config_file.is_some());
         }
         // This covers a misspelt variable, and the right one beside a file.
         let named_dirs = env.iter().filter(|(name, value)| name.contains("DATA") && !value.is_empty());
@@ -142,7 +128,7 @@ impl Config {
         legacy::apply(&mut builder).map_err(Error::Invalid)?;
         variables::check(&mut builder, raw_env, config_file.is_some());
         protections::check_dependents(&mut builder);
-        values::correct(&mut builder);
+        values::check_units(&mut builder);
         let given = builder.given().clone();
         let origins = builder.origins().clone();
         let add_origins = |error| with_origins(error, config_file.as_deref(), &origins);
@@ -169,6 +155,7 @@ fn with_origins(error: String, file: Option<&str>, origins: &BTreeMap<&str, Stri
 }
 
 /// A flag from the command line, split into name and value.
+#[derive(Clone)]
 struct RawFlag {
     name: String,
     value: Option<String>,

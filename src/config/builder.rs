@@ -37,8 +37,8 @@ const COMPACTION_PAUSES_DEFAULT: CompactionPauses =
 
 /// etcd's lower bound for `--watch-progress-notify-interval`.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
-/// Further warnings are dropped.
-const WARNINGS_MAX: usize = 1000;
+/// Further warnings and errors are dropped.
+const MESSAGES_MAX: usize = 1000;
 
 /// The values of `--v2-deprecation` in etcd 3.5 and later.
 const V2_DEPRECATIONS: [&str; 5] = ["not-yet", "write-only", "write-only-skip-check", "write-only-drop-data", "gone"];
@@ -148,20 +148,16 @@ impl ConfigBuilder {
 
     /// Queues a warning to be logged once logging is initialized. Duplicates are dropped.
     pub fn warn(&mut self, warning: String) {
-        if self.warnings.len() < WARNINGS_MAX && !self.warnings.contains(&warning) {
+        if self.warnings.len() < MESSAGES_MAX && !self.warnings.contains(&warning) {
             self.warnings.push(warning);
         }
     }
 
-    /// Queues a warning about a setting with which a member starts, but `check-config` fails.
-    pub fn warn_unsafe(&mut self, warning: String) {
-        self.config.feature_gates.unsafe_settings.push(warning.clone());
-        self.warn(warning);
-    }
-
-    /// Records a validation error, which makes [`Self::build`] fail.
+    /// Records a validation error, which makes [`Self::build`] fail. Duplicates are dropped.
     pub fn reject(&mut self, error: String) {
-        self.errors.push(error);
+        if self.errors.len() < MESSAGES_MAX && !self.errors.contains(&error) {
+            self.errors.push(error);
+        }
     }
 
     /// Sets `--data-dir`. An empty value selects the default, `<name>.etcd`.
@@ -528,7 +524,7 @@ impl ConfigBuilder {
             ));
         }
         self.check_log_rotation()?;
-        self.check_backup()?;
+        self.config.check_backups_and_audit_log()?;
         self.config.check_restore()?;
         let used_dirs = [self.config.data_dir.clone(), self.config.wal_dir.clone()];
         self.config.startup_mut().ignored_data_dirs.retain(|dir| used_dirs.iter().flatten().all(|used| used != dir));
@@ -614,21 +610,6 @@ impl ConfigBuilder {
         }
     }
 
-    fn check_backup(&self) -> Result<(), String> {
-        let backup = &self.config.backup;
-        if backup.dir.is_some() && !backup.url.is_empty() {
-            return Err("--backup-dir and --backup-url are mutually exclusive; set only one of them".into());
-        }
-        for (name, interval) in [("backup-interval", backup.interval), ("backup-log-interval", backup.log_interval)] {
-            if interval.is_zero() {
-                return Err(format!(
-                    "--{name} must be greater than 0; to disable backups, omit --backup-dir and --backup-url"
-                ));
-            }
-        }
-        Ok(())
-    }
-
     fn check_urls(&self) -> Result<(), String> {
         // As in etcd, a configuration file or a possible v2 proxy may rely on the default URL.
         let may_omit_url = self.is_from_file || cluster::v2_refusal(&self.settings).is_some();
@@ -670,7 +651,7 @@ impl ConfigBuilder {
         }
         let (cipher_suites, missing) = tls::parse_suites(&self.cipher_suites)?;
         self.config.cipher_suites = cipher_suites;
-        for warning in missing.into_iter().chain(tls::check(&mut self.config)?) {
+        for warning in missing.into_iter().chain(tls::check(&self.config)?) {
             self.warn(warning);
         }
         Ok(())

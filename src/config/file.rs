@@ -9,19 +9,22 @@ use std::path::{Path, PathBuf};
 use super::builder::ConfigBuilder;
 use super::flag::{Flag, Kind};
 use super::go_parse::parse_duration;
-use super::mistakes::{protections, values};
+use super::mistakes::protections::{Switch, is_enabling};
+use super::mistakes::values;
 use super::text::{decode, excerpt, fold_case, stray_character};
-use super::yaml::{self, Node, Scalar, Value};
+use super::yaml::{self, Node, Pair, Scalar, Value};
 use super::{flags, is_secret, legacy};
 use crate::base::startup_files;
 
 /// Limit on the file, and on a list after aliases are expanded.
 const FILE_BYTES_MAX: usize = 16 << 20;
-/// Limit on the unknown keys that are checked for mistakes, and on the keys below each.
-const UNKNOWN_KEYS_MAX: usize = 256;
+/// Limit on the keys in the file, each of which is checked for mistakes.
+const KEYS_MAX: usize = 2000;
 
 const CLIENT_TLS: &str = "client-transport-security";
 const PEER_TLS: &str = "peer-transport-security";
+/// The blocks in which an unknown key is an error, because it may be meant to restrict access.
+const TLS_BLOCKS: [&str; 4] = [CLIENT_TLS, PEER_TLS, "clienttlsinfo", "peertlsinfo"];
 /// The only block that contains other blocks.
 const DISCOVERY: &str = "discovery-config";
 
@@ -76,8 +79,6 @@ struct Entries<'a> {
     /// Keys that etcd 3.7 does not document. They never override a standard key, and an unreadable
     /// value only warns.
     legacy: BTreeMap<&'static str, Entry<'a>>,
-    /// Keys that set nothing, with their values.
-    unknown: Vec<(&'a str, &'a Node<'a>)>,
 }
 
 /// Reads a configuration file. Errors include its path.
@@ -99,10 +100,11 @@ fn parse(text: &str) -> Result<ConfigBuilder, String> {
     let document = yaml::parse(text)?;
     // A failed template or a drained pipe must not start a new cluster in `default.etcd`.
     let Some(root) = document.root.as_ref().filter(|root| !matches!(root.value, Value::Scalar(_, Scalar::Null))) else {
-        return Err(
-            "the configuration file is empty; expected settings in its first document, or {} for the defaults".into()
-        );
+        return Err("the configuration file is empty; expected settings, or {} for the defaults".into());
     };
+    if document.pairs.len() > KEYS_MAX {
+        return Err(format!("expected a configuration file with at most {KEYS_MAX} keys"));
+    }
     let mut entries = Entries::default();
     entries.collect(&mut builder, "", root)?;
     for entry in entries.standard.values() {
@@ -114,17 +116,19 @@ fn parse(text: &str) -> Result<ConfigBuilder, String> {
             builder.warn(format!("ignoring {path} in the configuration file, because another key sets --{name}"));
         } else if let Err(error) = entry.apply(&mut builder) {
             builder.warn(format!("ignoring a key of the configuration file, as etcd does: {error}"));
-            check_ignored_key(&mut builder, path, entry.node);
         } else if path != name && builder.is_given(name) {
             builder.warn(format!(
                 "{path} in the configuration file sets --{name}; this is not a standard key of etcd 3.7"
             ));
         }
     }
-    for (key, node) in entries.unknown.into_iter().take(UNKNOWN_KEYS_MAX) {
-        check_ignored_key(&mut builder, key, node);
+    for pair in &document.pairs {
+        let is_applied =
+            |entry: &Entry<'_>| std::ptr::eq(entry.node, &*pair.value) && builder.is_given(entry.flag.name);
+        if !entries.standard.values().any(is_applied) {
+            check_unapplied(&mut builder, pair);
+        }
     }
-    check_lost_keys(&mut builder, &document);
     builder.config.startup_mut().ignored_data_dirs = possible_data_dirs(&document);
     Ok(builder)
 }
@@ -136,61 +140,43 @@ fn possible_data_dirs(document: &yaml::Document<'_>) -> Vec<PathBuf> {
         None => key.contains("data") || key.contains("dir"),
     };
     let pairs = document.pairs.iter();
-    let pairs = pairs.filter(|[key, _]| item_text(key).is_some_and(|key| is_candidate(fold_case(&excerpt(key)))));
-    pairs.filter_map(|[_, value]| item_text(value)).take(UNKNOWN_KEYS_MAX).map(PathBuf::from).collect()
+    let pairs = pairs.filter(|pair| item_text(&pair.key).is_some_and(|key| is_candidate(fold_case(&excerpt(key)))));
+    pairs.filter_map(|pair| item_text(&pair.value)).map(PathBuf::from).collect()
 }
 
-/// Reports kelson's own keys that have a value somewhere in the file, and yet set nothing.
-fn check_lost_keys(builder: &mut ConfigBuilder, document: &yaml::Document<'_>) {
-    const FIX: &str = "set it once, at the top level of the first YAML document";
-    if let Some(line) = document.ignored_line {
-        builder.warn(format!("ignoring the configuration file from line {line}: only its first YAML document is read"));
-    }
-    let mut lost = BTreeMap::new();
-    let mut empty = BTreeMap::new();
-    for [key, value] in &document.pairs {
-        let flag = item_text(key).and_then(|name| flags::find(&fold_case(&excerpt(name))));
-        let Some(flag) = flag.filter(|flag| flag.is_extension && !builder.is_given(flag.name)) else { continue };
-        if item_text(value).is_none() {
-            empty.insert(flag.name, key.line);
-        }
-        if let Some(value) = item_text(value).filter(|value| *value != flag.default)
-            && (protections::is_enabling(value) || protections::switched_by(flag.name).is_none())
-        {
-            lost.insert(flag.name, (key.line, value));
-        }
-    }
-    for (name, line) in empty.into_iter().filter(|(name, _)| !lost.contains_key(name)) {
-        protections::warn_empty(builder, name, &format!("line {line}: the key {name}"));
-    }
-    for (name, (line, value)) in lost {
-        let mistake = format!("line {line}: the key {name} is misplaced or repeated as empty");
-        match protections::switched_by(name) {
-            Some(protection) => protection.handle_hidden(builder, name, value, &mistake, FIX),
-            None => values::take_safe_value(builder, name, &format!("{mistake}: {FIX}")),
-        }
-    }
-}
-
-/// Rejects a key that sets nothing if it has a stray character, or if it or a key below it was
-/// meant to turn on a protection.
-fn check_ignored_key(builder: &mut ConfigBuilder, key: &str, node: &Node<'_>) {
-    let nested = match &node.value {
-        Value::Mapping(mapping) => Some(mapping.iter().map(|(key, node)| (&**key, &**node))),
-        _ => None,
+/// Rejects a key that may have set nothing, because it is misspelt, misplaced, empty or overridden, if
+/// that loses a protection or one of kelson's own settings.
+fn check_unapplied(builder: &mut ConfigBuilder, Pair { block, key, value }: &Pair<'_>) {
+    let Some(raw_name) = item_text(key) else { return };
+    let name = fold_case(&excerpt(raw_name));
+    let subject = format!("line {}: the key {}", key.line, excerpt(raw_name));
+    let text = match &value.value {
+        Value::Scalar(..) => item_text(value),
+        Value::Sequence(items) if items.is_empty() => None,
+        _ => Some(value.source),
     };
-    let mut candidates = [(key, node)].into_iter().chain(nested.into_iter().flatten().take(UNKNOWN_KEYS_MAX));
-    let intended = candidates.find_map(|(key, node)| match &node.value {
-        Value::Scalar(text, scalar) if *scalar == Scalar::Null || !protections::is_enabling(text) => None,
-        _ => protections::intended(&excerpt(key), false),
-    });
-    let subject = format!("line {}: the key {}", node.line, excerpt(key));
-    values::check_ignored_retention(builder, &excerpt(key), false, &format!("{subject} is ignored"));
-    if let Some(character) = stray_character(key) {
-        builder.reject(format!("{subject} has {character}; remove it"));
-    } else if let Some((protection, switch)) = intended {
-        let fix = format!("use the top-level key {switch}, or remove it");
-        protection.require(builder, &format!("{subject} is ignored"), &fix);
+    let Some(text) = text else {
+        return Switch::named(&name).into_iter().for_each(|switch| switch.check_empty(builder, &subject));
+    };
+    if let Some(character) = stray_character(raw_name) {
+        return builder.reject(format!("{subject} has {character}; remove it"));
+    }
+    let mistake = format!("{subject} is misspelt, misplaced or overridden");
+    values::check_ignored_retention(builder, &name, false, &mistake);
+    let block = block.as_deref().and_then(item_text).map(fold_case).unwrap_or_default();
+    let [general, for_peers] = [name.clone(), format!("peer-{name}")].map(|name| Switch::intended_by(&name, false));
+    let switches = match (block.contains("client"), block.contains("peer")) {
+        (_, true) => [for_peers.or(general), None],
+        (true, _) => [general, None],
+        // A key that has slipped out of its block may belong to either side.
+        _ => [general, for_peers.filter(|_| builder.config.peer_tls.has_certificate())],
+    };
+    for switch in switches.into_iter().flatten().filter(|switch| switch.is_turned_on_by(text)) {
+        switch.require(builder, &mistake, &format!("set {} once, or remove this key", switch.key()));
+    }
+    let is_lost = |flag: &Flag| flag.is_extension && !builder.is_given(flag.name) && text != flag.default;
+    if general.is_none() && flags::find(&name).is_some_and(is_lost) {
+        builder.reject(format!("{mistake}: set it once, at the top level"));
     }
 }
 
@@ -222,13 +208,23 @@ impl<'a> Entries<'a> {
                 self.collect(builder, &path, node)?;
             } else if let Some(flag) = legacy_flag(&block, &key) {
                 self.legacy.insert(flag.name, Entry { flag, path, node });
+            } else if TLS_BLOCKS.contains(&block.as_str()) && !is_off(node) {
+                let known = TLS_KEYS.map(|(key, ..)| key).join(", ");
+                return Err(format!(
+                    "line {}: unrecognized key {path}; expected one of these in {CLIENT_TLS} or {PEER_TLS}: {known}",
+                    node.line
+                ));
             } else {
                 builder.warn(format!("unrecognized key {path} in the configuration file"));
-                self.unknown.push((&**raw_key, &**node));
             }
         }
         Ok(())
     }
+}
+
+/// True for a value that asks for nothing.
+fn is_off(node: &Node<'_>) -> bool {
+    matches!(&node.value, Value::Scalar(text, _) if !is_enabling(text))
 }
 
 fn is_block(path: &str) -> bool {
@@ -284,12 +280,6 @@ impl Entry<'_> {
         let Self { flag, path, node } = self;
         let value = yaml::quote(if is_secret(flag.name) { "***" } else { node.source });
         let invalid = |error| format!("line {}: invalid value {value} for {path}: {error}", node.line);
-        // Releases ignored a list or a block here, and started.
-        if flag.is_duration() && flag.is_extension && !matches!(node.value, Value::Scalar(..)) {
-            let mistake = invalid("expected one duration, such as 10m or 7d".to_owned());
-            values::take_safe_value(builder, flag.name, &mistake);
-            return Ok(());
-        }
         let text = flag_text(flag, &node.value).map_err(invalid)?;
         // An empty string selects the default, except for the token, which is hashed into IDs.
         if text.is_empty() && flag.name != "initial-cluster-token" {
@@ -317,7 +307,8 @@ fn flag_text(flag: &Flag, value: &Value<'_>) -> Result<String, String> {
     };
     match (scalar, value) {
         (Some(Scalar::Integer(nanos)), _) if flag.is_duration() => Ok(format!("{nanos}ns")),
-        _ if flag.is_duration() && flag.is_extension => Ok(text.into()),
+        (Some(_), _) if flag.is_duration() && flag.is_extension => Ok(text.into()),
+        _ if flag.is_duration() && flag.is_extension => Err("expected one duration, such as 10m or 7d".into()),
         _ if flag.is_duration() => Err(match parse_duration(text) {
             Ok(duration) => format!("{NANOSECONDS}: write {}", duration.as_nanos()),
             Err(_) => format!("{NANOSECONDS}, such as 600000000000 for 10m"),
@@ -412,7 +403,7 @@ mod tests {
             ("a: [", ""),
             ("", "file is empty"),
             ("# name: a\n", "file is empty"),
-            ("---\n---\nname: a", "file is empty"),
+            ("---\n---\nname: a", "second document"),
         ] {
             let error = parse(text).err().unwrap_or_else(|| panic!("{text} was accepted"));
             assert!(error.contains(part), "{text}: {error}");
@@ -440,14 +431,14 @@ mod tests {
     #[test]
     fn block_keys_are_ignored_at_top_level() {
         let builder = parse(
-            "socket-options: {reuse-port: true, reuse-address: false}\nsocket-reuse-address: true\ncert-file: /c\n\
+            "socket-options: {reuse-port: true, reuse-address: false}\nsocket-reuse-address: true\nkey-file: /k\n\
              discovery-fallback: proxy\nproxy: 'off'\n\
              discovery-config:\n  token: t\n  client:\n    endpoints: [http://a:1, http://b:1]\n    \
              dial-timeout: 3000000000\n    secure: {cacert: /ca}\n    auth: {username: u, password: p}\n",
         )
         .unwrap();
         let (config, warnings) = builder.build().unwrap();
-        assert!(config.socket_reuse_port && !config.socket_reuse_address && config.client_tls.cert_file.is_none());
+        assert!(config.socket_reuse_port && !config.socket_reuse_address && config.client_tls.key_file.is_none());
         assert_eq!((config.discovery.token.as_str(), config.discovery.endpoints.len()), ("t", 2));
         assert_eq!((config.discovery.dial_timeout, config.discovery.user.as_str()), (Duration::from_secs(3), "u"));
         assert_eq!(warnings.len(), 3, "{warnings:?}");

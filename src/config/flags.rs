@@ -483,9 +483,10 @@ const SECURITY: &[Flag] = &[
     ),
     Flag::new(
         "cors",
-        "*",
+        "",
         Kind::Custom(ConfigBuilder::set_cors),
-        "Comma-separated web origins that may use the HTTP API and WebSockets. Empty or * allows all.",
+        "Comma-separated web origins that may use the HTTP API and WebSockets, besides the cluster's own pages. * \
+         allows all.",
     ),
     Flag::new(
         "host-whitelist",

@@ -93,8 +93,6 @@ pub struct FeatureGates {
     pub(super) autopilot: Autopilot,
     /// `--encryption-compress`, stored here for the same reason.
     pub(super) compresses_encrypted: bool,
-    /// The warnings that make `check-config` fail, stored here for the same reason.
-    pub(super) unsafe_settings: Vec<String>,
     /// `--backup-compress-snapshots`, stored here for the same reason.
     pub(crate) compresses_base_backups: bool,
     /// The settings for restores and imports, stored here for the same reason.
@@ -107,7 +105,6 @@ impl Default for FeatureGates {
             gates: GATES.iter().map(|gate| (gate.name, gate.default)).collect(),
             autopilot: Autopilot::default(),
             compresses_encrypted: false,
-            unsafe_settings: Vec::new(),
             compresses_base_backups: false,
             startup: super::Startup::default(),
         }

@@ -40,7 +40,7 @@ mod yaml;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 pub use args::{Error, Parsed};
@@ -225,7 +225,8 @@ pub struct Config {
     pub watch_progress_notify_interval: Duration,
     /// Serve the JSON gateway.
     pub enable_grpc_gateway: bool,
-    /// Web origins that may use the HTTP API and WebSockets; empty or `*` allows all.
+    /// Web origins that may use the HTTP API and WebSockets, besides the cluster's own pages. `*` allows
+    /// all.
     pub cors: Vec<String>,
     /// Host names accepted in plaintext HTTP requests; empty or `*` allows all.
     pub host_whitelist: Vec<String>,
@@ -312,8 +313,15 @@ pub struct Backup {
     pub interval: Duration,
     /// Interval between uploads of newly committed entries.
     pub log_interval: Duration,
-    /// Length of the window for point-in-time restore. With zero, the member warns and keeps all backups.
+    /// Length of the window for point-in-time restore. Must not be zero.
     pub retention: Duration,
+}
+
+impl Backup {
+    /// Returns the location if it is a directory.
+    pub(crate) fn local_dir(&self) -> Option<&Path> {
+        self.dir.as_deref().or(self.url.strip_prefix("file://").map(Path::new))
+    }
 }
 
 impl Default for Backup {
@@ -567,7 +575,7 @@ impl Default for Config {
             socket_reuse_address: false,
             watch_progress_notify_interval: Duration::from_secs(10 * 60),
             enable_grpc_gateway: true,
-            cors: vec!["*".into()],
+            cors: Vec::new(),
             host_whitelist: vec!["*".into()],
             metrics: MetricsLevel::Basic,
             enable_pprof: false,

@@ -80,18 +80,6 @@ impl TlsConfig {
         self.cert_file.is_some() || self.auto_tls
     }
 
-    /// Drops the settings that apply only to listeners. A member without TLS listeners may still
-    /// have to dial its peers over TLS.
-    fn for_dialing(&self) -> Self {
-        Self {
-            client_cert_auth: false,
-            crl_file: None,
-            allowed_cns: Vec::new(),
-            allowed_hostnames: Vec::new(),
-            ..self.clone()
-        }
-    }
-
     /// Returns true if a self-signed certificate will be generated.
     pub fn makes_certificate(&self) -> bool {
         self.cert_file.is_none() && self.auto_tls
@@ -191,9 +179,8 @@ fn cipher_suite_error(reason: &str) -> String {
     format!("--cipher-suites: {reason}; supported suites: {}", CIPHER_SUITES.join(", "))
 }
 
-/// Validates the TLS settings and clears those that no `https://` URL uses. Returns the warnings to
-/// log.
-pub fn check(config: &mut Config) -> Result<Vec<String>, String> {
+/// Validates the TLS settings. Returns the warnings to log.
+pub fn check(config: &Config) -> Result<Vec<String>, String> {
     if let Some(max) = config.tls_max_version.filter(|max| *max < config.tls_min_version) {
         return Err(format!(
             "min version ({}) is greater than max version ({}): change --tls-min-version or --tls-max-version",
@@ -206,16 +193,17 @@ pub fn check(config: &mut Config) -> Result<Vec<String>, String> {
     }
     let clients = Validator {
         side: Side::Client,
-        has_tls_metrics: config.listen_metrics_urls.iter().any(Url::is_tls),
+        has_other_tls_use: config.listen_metrics_urls.iter().any(Url::is_tls),
         tls: &config.client_tls,
         urls: vec![
             ("listen-client-urls", &config.listen_client_urls),
             ("listen-client-http-urls", &config.listen_client_http_urls),
         ],
     };
+    let mut peer_urls = config.initial_cluster.values().flatten().chain(&config.initial_advertise_peer_urls);
     let peers = Validator {
         side: Side::Peer,
-        has_tls_metrics: false,
+        has_other_tls_use: peer_urls.any(Url::is_tls),
         tls: &config.peer_tls,
         urls: vec![("listen-peer-urls", &config.listen_peer_urls)],
     };
@@ -229,25 +217,17 @@ pub fn check(config: &mut Config) -> Result<Vec<String>, String> {
     }
     let mut warnings = clients.check()?;
     warnings.extend(peers.check()?);
-    let (clients_use_tls, peers_use_tls) = (clients.uses_tls(), peers.uses_tls());
-    if !clients_use_tls {
-        config.client_tls = TlsConfig { auto_tls: config.client_tls.auto_tls, ..TlsConfig::default() };
-    }
-    if !peers_use_tls {
-        config.peer_tls = config.peer_tls.for_dialing();
-    }
     Ok(warnings)
 }
 
 /// Validates the settings of one [`Side`].
 ///
-/// If the side uses TLS, a setting that appears to protect it but does not is an error, and a
-/// setting that merely has no effect is a warning. If no URL is `https://`, both are warnings, as
-/// in etcd.
+/// A setting that appears to protect the side but does not is an error. Plaintext listeners beside a TLS
+/// listener are only a warning, because installers add one on localhost.
 struct Validator<'a> {
     side: Side,
-    /// True if a metrics listener needs this side's certificate.
-    has_tls_metrics: bool,
+    /// True if a metrics listener, or a connection to a peer, needs this side's certificate.
+    has_other_tls_use: bool,
     tls: &'a TlsConfig,
     /// The listen URLs, by flag name.
     urls: Vec<(&'static str, &'a Vec<Url>)>,
@@ -256,12 +236,10 @@ struct Validator<'a> {
 impl Validator<'_> {
     fn check(&self) -> Result<Vec<String>, String> {
         let (side, tls) = (self.side, self.tls);
-        if !self.uses_tls() && side == Side::Client {
-            return Ok(self.warnings());
-        }
         self.require_key_pair("cert-file", &tls.cert_file, "key-file", &tls.key_file)?;
-        if !self.uses_tls() {
-            return Ok(self.warnings());
+        self.require_tls_listener()?;
+        if !self.has_other_tls_use && !self.has_tls_listener() {
+            return Ok(Vec::new());
         }
         self.require_key_pair("client-cert-file", &tls.client_cert_file, "client-key-file", &tls.client_key_file)?;
         if !tls.allowed_cns.is_empty() && !tls.allowed_hostnames.is_empty() {
@@ -280,8 +258,41 @@ impl Validator<'_> {
         Ok(self.warnings())
     }
 
-    fn uses_tls(&self) -> bool {
-        self.has_tls_metrics || self.urls.iter().flat_map(|(_, urls)| urls.iter()).any(Url::is_tls)
+    fn has_tls_listener(&self) -> bool {
+        self.urls.iter().flat_map(|(_, urls)| urls.iter()).any(Url::is_tls)
+    }
+
+    /// Returns the keys that are set and make a listener verify certificates.
+    fn certificate_checks(&self) -> impl Iterator<Item = &'static str> {
+        let checks = [
+            (self.tls.client_cert_auth, "client-cert-auth"),
+            (self.tls.crl_file.is_some(), "crl-file"),
+            (!self.tls.allowed_cns.is_empty(), "allowed-cn"),
+            (!self.tls.allowed_hostnames.is_empty(), "allowed-hostname"),
+            (self.tls.trusted_ca_file.is_some(), "trusted-ca-file"),
+        ];
+        checks.into_iter().filter(|(is_set, _)| *is_set).map(|(_, key)| key)
+    }
+
+    /// Rejects TLS settings if all URLs of the side's main flag are plaintext. etcd ignores them, and
+    /// serves every client.
+    fn require_tls_listener(&self) -> Result<(), String> {
+        let (flag, urls) = self.urls[0];
+        if urls.is_empty() || urls.iter().any(Url::is_tls) {
+            return Ok(());
+        }
+        // A member also verifies the peers that it dials, for example through a proxy that ends TLS.
+        let is_for_dialing = |key: &str| key == "trusted-ca-file" && self.side == Side::Peer && self.has_other_tls_use;
+        let is_certificate_unused = self.tls.has_certificate() && !self.has_other_tls_use && !self.has_tls_listener();
+        let certificate = if self.tls.cert_file.is_some() { "cert-file" } else { "auto-tls" };
+        let unused = self.certificate_checks().find(|key| !is_for_dialing(key));
+        match unused.or(is_certificate_unused.then_some(certificate)) {
+            Some(key) => Err(format!(
+                "{} has no effect, because no URL in --{flag} uses TLS: listen on an https:// URL, or remove the setting",
+                self.side.flag(key)
+            )),
+            None => Ok(()),
+        }
     }
 
     fn require_key_pair(
@@ -304,14 +315,7 @@ impl Validator<'_> {
     /// roots, which would accept any publicly issued certificate.
     fn require_ca(&self) -> Result<(), String> {
         let (side, tls) = (self.side, self.tls);
-        let checks = [
-            (tls.client_cert_auth, "client-cert-auth"),
-            (tls.crl_file.is_some(), "crl-file"),
-            (!tls.allowed_cns.is_empty(), "allowed-cn"),
-            (!tls.allowed_hostnames.is_empty(), "allowed-hostname"),
-            (tls.trusted_ca_file.is_some(), "trusted-ca-file"),
-        ];
-        let Some((_, check)) = checks.into_iter().find(|(is_set, _)| *is_set) else { return Ok(()) };
+        let Some(check) = self.certificate_checks().next() else { return Ok(()) };
         if tls.makes_certificate() {
             return Err(format!(
                 "{} conflicts with {}, which does not verify certificates: replace the latter with {} and {}",
@@ -362,13 +366,7 @@ impl Validator<'_> {
                     "--{flag}: the scheme of {url} is not HTTPS; ignoring key and cert files for this URL"
                 ));
             }
-            let checks = [
-                (tls.client_cert_auth, "client-cert-auth"),
-                (tls.crl_file.is_some(), "crl-file"),
-                (!tls.allowed_cns.is_empty(), "allowed-cn"),
-                (!tls.allowed_hostnames.is_empty(), "allowed-hostname"),
-            ];
-            for (_, check) in checks.into_iter().filter(|(is_set, _)| *is_set) {
+            for check in self.certificate_checks().filter(|key| *key != "trusted-ca-file") {
                 let check = side.flag(check);
                 warnings.push(format!("--{flag}: the scheme of {url} is not HTTPS; ignoring {check} for this URL"));
             }
@@ -438,19 +436,19 @@ mod tests {
     fn check_error(change: impl FnOnce(&mut Config)) -> String {
         let mut config = mtls_config();
         change(&mut config);
-        check(&mut config).unwrap_err()
+        check(&config).unwrap_err()
     }
 
     fn check_warnings(change: impl FnOnce(&mut Config)) -> Vec<String> {
         let mut config = mtls_config();
         change(&mut config);
-        check(&mut config).unwrap()
+        check(&config).unwrap()
     }
 
     #[test]
     fn valid_settings_produce_no_warnings() {
         assert_eq!(check_warnings(|_| {}), Vec::<String>::new());
-        assert_eq!(check(&mut Config::default()), Ok(vec![]));
+        assert_eq!(check(&Config::default()), Ok(vec![]));
     }
 
     #[test]
@@ -504,19 +502,36 @@ mod tests {
     }
 
     #[test]
-    fn settings_without_https_url_are_cleared_with_warning() {
-        let mut config = mtls_config();
-        (config.client_tls.trusted_ca_file, config.client_tls.key_file) = (None, None);
-        config.listen_client_urls = Config::default().listen_client_urls;
-        config.listen_peer_urls = Config::default().listen_peer_urls;
-        let warnings = check(&mut config).unwrap();
-        assert_eq!(warnings.len(), 4, "{warnings:?}");
-        assert!(warnings[1].ends_with("is not HTTPS; ignoring --client-cert-auth for this URL"), "{warnings:?}");
-        assert_eq!(config.client_tls, TlsConfig::default());
-        assert!(
-            !config.peer_tls.client_cert_auth && config.peer_tls.cert_file.is_some(),
-            "dialing peers may still need TLS"
-        );
+    fn settings_need_a_listener_that_uses_them() {
+        let urls = |url: &str| vec![Url::parse(url).unwrap()];
+        let (http, https) = (urls("http://127.0.0.1:3"), urls("https://127.0.0.1:4"));
+        let cases = [
+            (check_error(|c| c.listen_client_urls = http.clone()), "--client-cert-auth has no effect"),
+            (check_error(|c| c.listen_peer_urls = http.clone()), "--peer-client-cert-auth has no effect"),
+            (
+                check_error(|c| (c.listen_client_urls, c.listen_metrics_urls) = (http.clone(), https.clone())),
+                "--client-cert-auth has no effect",
+            ),
+            (
+                check_error(|c| (c.listen_peer_urls, c.peer_tls.client_cert_auth) = (http.clone(), false)),
+                "--peer-trusted-ca-file has no effect",
+            ),
+            (
+                check_error(|c| {
+                    c.listen_client_urls = http.clone();
+                    c.client_tls = TlsConfig { auto_tls: true, ..TlsConfig::default() };
+                }),
+                "--auto-tls has no effect",
+            ),
+        ];
+        for (error, prefix) in cases {
+            assert!(error.starts_with(prefix), "{error}");
+        }
+        let behind_proxy = check_warnings(|c| {
+            (c.listen_peer_urls, c.initial_advertise_peer_urls) = (http.clone(), https.clone());
+            c.peer_tls.client_cert_auth = false;
+        });
+        assert_eq!(behind_proxy.len(), 1, "{behind_proxy:?}");
     }
 
     #[test]

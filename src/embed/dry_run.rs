@@ -34,7 +34,7 @@ impl Server {
     /// The member may be running. Blocks.
     ///
     /// # Errors
-    /// See [`Error`]. An unusable backup directory is an error too, although a member starts with it.
+    /// See [`Error`]. An unusable backup directory is an error too, although a member that has used it starts.
     #[doc(hidden)]
     pub fn dry_run(mut config: Config) -> Result<(), Error> {
         let clock = Clock::system();
@@ -112,14 +112,14 @@ fn check_directories(config: &Config) -> io::Result<()> {
             check_path("--data-dir", &missing, can_create_directory)?;
         }
     }
-    for (flag, dir) in [
-        ("--wal-dir", config.wal_dir.as_deref()),
-        ("--backup-dir", config.backup.dir.as_deref()),
-        ("--backup-url", config.backup.url.strip_prefix("file://").map(Path::new)),
-    ] {
-        dir.map_or(Ok(()), |dir| check_path(flag, dir, can_use_directory))?;
-    }
-    Ok(())
+    config.wal_dir.as_deref().map_or(Ok(()), |dir| check_path("--wal-dir", dir, can_use_directory))?;
+    check_backup_dir(config)
+}
+
+/// Checks that the member could write its backups, if they go to a directory.
+pub(super) fn check_backup_dir(config: &Config) -> io::Result<()> {
+    let flag = if config.backup.dir.is_some() { "--backup-dir" } else { "--backup-url" };
+    config.backup.local_dir().map_or(Ok(()), |dir| check_path(flag, dir, can_use_directory))
 }
 
 fn check_logs(config: &Config) -> io::Result<()> {

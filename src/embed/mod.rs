@@ -217,12 +217,10 @@ impl Server {
         mut overrides: Overrides,
     ) -> Pin<Box<dyn Future<Output = Result<Self, Error>> + Send>> {
         let is_hosted = !member_scope::is_process_claimed();
-        let mut config = if is_hosted { config.with_absolute_paths() } else { config };
+        let config = if is_hosted { config.with_absolute_paths() } else { config };
         let log = is_hosted.then(crate::logging::host::current).flatten();
         let start = Box::pin(async move {
-            for warning in config.correct_zeros() {
-                tracing::warn!("{warning}");
-            }
+            config.check_backups_and_audit_log().map_err(Error::Initial)?;
             self_heal::withdraw_declared_loss(&config, rejoin::disk())?;
             let mut may_resync = true;
             loop {
@@ -484,7 +482,7 @@ impl Server {
             ))
         } else if self.was_removed() {
             Error::Removed(reason)
-        } else if self.node.has_diverged() || self.node.is_rolled_back() {
+        } else if self.node.missing_key().is_some() || self.node.has_diverged() || self.node.is_rolled_back() {
             Error::Recovery(reason)
         } else {
             raft::Error::Fatal(reason).into()

@@ -10,7 +10,7 @@ use super::preflight::{self, Findings};
 use super::{Error, Overrides, PeerDial, dry_run, lifecycle_log, listeners, random_u64, rejoin};
 use crate::api::grpc::authn::token::Tokens;
 use crate::api::middleware::audit;
-use crate::backup::{self, store::BackupStore};
+use crate::backup::{self, store::BackupStore, volume::VolumeGuard};
 use crate::base::{blocking, memory_budget};
 use crate::bootstrap::cluster_restore::{self, Restore, Setting};
 use crate::bootstrap::identity::{self, InitialMembers};
@@ -71,6 +71,10 @@ impl Start {
         }
         listeners::addresses(&config)?;
         let backups = backup::configured_store(&config).map_err(Error::Backup)?;
+        // A member that has used the directory starts without it, because an outage there must not spread.
+        if VolumeGuard::new(&config).is_none_or(|volume| volume.is_first_use()) {
+            dry_run::check_backup_dir(&config)?;
+        }
         let tokens = Tokens::open(&config, clock.clone())?;
         let directory = findings.evidence.directory;
         if directory == Directory::Empty {
@@ -171,6 +175,7 @@ impl Start {
         Box::pin(resync::superseded::replace_if_marked(&self.config, &self.dial, &self.transports)).await;
         match self.recover(Purpose::Rejoin, overrides).await {
             Ok(storage) => {
+                Box::pin(cluster_guards::reject_missing_key(&self.config, &storage, &self.dial)).await?;
                 Box::pin(self.gather_for_member(&storage, overrides)).await?;
                 return Ok(Some(storage));
             }

@@ -13,7 +13,6 @@ mod rotation;
 
 use std::borrow::Cow;
 use std::fmt::{self, Write as _};
-use std::fs::OpenOptions;
 use std::io::{self, IsTerminal};
 use std::time::Duration;
 
@@ -133,10 +132,7 @@ where
         LogOutput::File(path) => {
             let open_error = |source| Error::Open { path: path.display().to_string(), source };
             let writer: Box<dyn io::Write + Send> = match &log.rotation {
-                None => {
-                    let file = OpenOptions::new().create(true).append(true).open(path).map_err(open_error)?;
-                    Box::new(file)
-                }
+                None => Box::new(rotation::open_append(path).map_err(open_error)?),
                 Some(rotation) => {
                     // etcd creates the directory only for a rotated log.
                     path.parent().map_or(Ok(()), std::fs::create_dir_all).map_err(open_error)?;

@@ -6,15 +6,16 @@
 //! `kelson-2026-12-18T16-41-37.906.log`), so existing configurations and log shippers keep working.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use rustix::process::geteuid;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
@@ -26,6 +27,10 @@ const SIZE_MEGABYTES_DEFAULT: u64 = 100;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Format of the timestamp in a rotated file's name; `0` stands for any digit.
 const TIMESTAMP_PATTERN: &str = "0000-00-00T00-00-00.000";
+/// The permissions of a new file.
+const FILE_MODE: u32 = 0o600;
+/// The permission bits of all other users.
+const OTHERS: u32 = 0o007;
 const GZIP_SUFFIX: &str = ".gz";
 
 /// A log file that rotates when it reaches its size limit.
@@ -110,8 +115,20 @@ impl Write for RotatingFile {
     }
 }
 
-fn open_append(path: &Path) -> io::Result<File> {
-    OpenOptions::new().create(true).append(true).open(path)
+/// Opens a log file, which names keys and users. A new one is private. An existing one keeps the access
+/// of its group, which an operator can give to a log collector, but not that of all users.
+pub(super) fn open_append(path: &Path) -> io::Result<File> {
+    let file = OpenOptions::new().create(true).append(true).mode(FILE_MODE).open(path)?;
+    let metadata = file.metadata()?;
+    // Another user's file has the permissions that its owner chose.
+    if metadata.is_file() && metadata.uid() == geteuid().as_raw() && metadata.mode() & OTHERS != 0 {
+        match file.set_permissions(Permissions::from_mode(metadata.mode() & !OTHERS)) {
+            // Some file systems have fixed permissions.
+            Err(error) if os::fs::is_refused(&error) => {}
+            result => result?,
+        }
+    }
+    Ok(file)
 }
 
 /// Splits a file name into its stem and its extension, including the dot.
@@ -159,7 +176,8 @@ fn clean_up(path: &Path, rotation: &Rotation) -> io::Result<()> {
         if is_too_old || rotation.files > 0 && newer >= rotation.files {
             existing.into_iter().try_for_each(fs::remove_file)?;
         } else if rotation.compress && plain.exists() {
-            let mut encoder = GzEncoder::new(File::create(&compressed)?, Compression::default());
+            let file = OpenOptions::new().write(true).create(true).truncate(true).mode(FILE_MODE).open(&compressed)?;
+            let mut encoder = GzEncoder::new(file, Compression::default());
             io::copy(&mut File::open(&plain)?, &mut encoder)?;
             match encoder.finish()?.set_modified(modified) {
                 // The file's age then counts from now.

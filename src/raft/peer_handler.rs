@@ -305,6 +305,7 @@ impl Node {
         let handshake = request.shown.map(|_| peer::ConfirmResponse {
             acknowledgements: self.rollback_guard.report_acks(),
             lineage: self.lineage(),
+            is_encrypted: self.replica.storage.is_encrypted(),
             has_caller_served: self.replica.has_served(from),
             origin: self.replica.identity.origin.get().map(|origin| origin.to_wire()).unwrap_or_default(),
             ..confirm_secret(self.replica.peers.secret_for(from), request)
@@ -386,6 +387,7 @@ impl Node {
             members,
             confirmed,
             lineage: self.lineage(),
+            is_encrypted: self.replica.storage.is_encrypted(),
         }
     }
 }

@@ -10,6 +10,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::metrics::RaftServerMetrics;
 use openraft::vote::RaftLeaderId as _;
 
+use super::guards::encryption;
 use super::leadership::ReportedLeader;
 use super::transport::REMOVED;
 use super::{Node, POLL_INTERVAL};
@@ -103,6 +104,11 @@ impl Node {
             || self.history_failure().is_some()
     }
 
+    /// Returns the reason to exit, if this member has no key for the data of its peers.
+    pub fn missing_key(&self) -> Option<String> {
+        encryption::failure(&self.replica)
+    }
+
     /// Returns the reason why this member must exit, if any.
     ///
     /// This is polled instead of awaited, because openraft's metrics change with every entry.
@@ -134,6 +140,9 @@ impl Node {
             ));
         }
         if let Some(reason) = self.handshakes.origin_failure().or_else(|| self.history_failure()) {
+            return Some(reason);
+        }
+        if let Some(reason) = self.missing_key() {
             return Some(reason);
         }
         if let Some(reason) = self.replica.storage.snapshots.corruption() {

@@ -3,8 +3,10 @@
 //! A killed process cannot clean up. Each directory therefore holds a lock file, and creating a
 //! directory removes any siblings that are no longer locked.
 
+use std::fs::Permissions;
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use tempfile::TempDir;
@@ -41,7 +43,8 @@ impl ScratchDir {
     /// See [`ScratchDir::create`].
     pub fn create_in(parent: &Path) -> io::Result<Self> {
         remove_stale(parent);
-        let directory = tempfile::Builder::new().prefix(PREFIX).tempdir_in(parent)?;
+        let directory =
+            tempfile::Builder::new().prefix(PREFIX).permissions(Permissions::from_mode(0o700)).tempdir_in(parent)?;
         let unlocked = directory.path().join(UNLOCKED_FILE);
         let lock = File::create_new(&unlocked)?;
         // If the file system does not support locks, stale directories cannot be identified and are

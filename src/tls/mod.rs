@@ -196,7 +196,6 @@ impl Transports {
     pub fn open(config: &Config, clock: &Clock) -> Result<Self, Error> {
         // Embedders build a `Config` without flag validation, so repeat it. Its warnings are
         // reported by flag parsing.
-        let config = &mut config.clone();
         config::tls::check(config).map_err(Error::Settings)?;
         let generated = |side| self_signed::load_or_generate(side, config, clock);
         let client = files::Sources::new(Side::Client, &config.client_tls, generated(Side::Client)?);

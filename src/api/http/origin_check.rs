@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use http::StatusCode;
 use http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, HOST, HeaderMap,
-    HeaderValue, ORIGIN, UPGRADE,
+    HeaderValue, ORIGIN,
 };
 use http::request::Parts;
 
@@ -20,22 +20,28 @@ const METHODS: HeaderValue = HeaderValue::from_static("POST, GET, OPTIONS, PUT, 
 const HEADERS: HeaderValue = HeaderValue::from_static("accept, content-type, authorization");
 const ANY: HeaderValue = HeaderValue::from_static("*");
 
+/// Top-level domains that are not open to public registration.
+const PRIVATE_DOMAINS: [&str; 4] = ["localhost", "local", "internal", "svc"];
+
 /// The allowed hosts and origins of the client listeners.
 pub struct OriginPolicy {
     /// `None` allows all.
     hosts: Option<BTreeSet<String>>,
     /// `None` allows all.
     origins: Option<BTreeSet<String>>,
-    /// Only in `kelson dev`: the URLs that serve its status page, besides the members' client URLs.
-    dev_urls: Option<Vec<String>>,
+    /// The URLs that serve the status page, besides the members' client URLs.
+    page_urls: Vec<Url>,
 }
 
 impl OriginPolicy {
     /// Builds the policy from `--host-whitelist` and `--cors`.
     pub fn new(config: &Config) -> Self {
-        let metrics_urls = config.listen_metrics_urls.iter().map(ToString::to_string);
-        let dev_urls = config.control_url.clone().map(|control| metrics_urls.chain([control]).collect());
-        Self { hosts: allowlist(&config.host_whitelist), origins: allowlist(&config.cors), dev_urls }
+        let control_url = config.control_url.iter().filter_map(|url| Url::parse(url).ok());
+        Self {
+            hosts: allowlist(&config.host_whitelist),
+            origins: if config.cors.is_empty() { Some(BTreeSet::new()) } else { allowlist(&config.cors) },
+            page_urls: config.listen_metrics_urls.iter().cloned().chain(control_url).collect(),
+        }
     }
 
     /// Returns the error response for a request whose host or origin is not allowed.
@@ -47,8 +53,7 @@ impl OriginPolicy {
     /// WebSocket without a preflight request.
     fn origin_rejection(&self, request: &Parts, probe: &dyn Probe) -> Option<HttpResponse> {
         let origin = request.headers.get(ORIGIN)?;
-        let is_guarded = self.dev_urls.is_some() || !request.method.is_safe() || request.headers.contains_key(UPGRADE);
-        if !is_guarded || self.allows(origin, probe) || self.is_same_origin(origin, request) {
+        if self.allows(origin, request, probe) {
             return None;
         }
         let origin = escape::name(origin);
@@ -59,35 +64,42 @@ impl OriginPolicy {
         ))
     }
 
-    fn allows(&self, origin: &HeaderValue, probe: &dyn Probe) -> bool {
+    fn allows(&self, origin: &HeaderValue, request: &Parts, probe: &dyn Probe) -> bool {
         let Some(origins) = &self.origins else { return true };
-        origin.to_str().is_ok_and(|origin| origins.contains(origin) || self.is_dev_page(origin, probe))
-    }
-
-    fn is_dev_page(&self, origin: &str, probe: &dyn Probe) -> bool {
-        let (Some(dev_urls), Ok(origin)) = (&self.dev_urls, Url::parse(origin)) else { return false };
-        let is_local = |url: &Url| ["localhost", "127.0.0.1", "::1", "0.0.0.0", "::"].contains(&url.host());
-        let members = probe.members();
-        let urls = dev_urls.iter().chain(members.iter().flat_map(|member| &member.client_ur_ls));
-        urls.filter_map(|url| Url::parse(url).ok()).any(|url| {
-            (url.scheme(), url.port()) == (origin.scheme(), origin.port())
-                && (url.host() == origin.host() || is_local(&url) && is_local(&origin))
+        origin.to_str().is_ok_and(|origin| {
+            origins.contains(origin) || self.is_same_origin(origin, request) || self.is_own_page(origin, request, probe)
         })
     }
 
     /// Recognizes a page that this listener served, possibly through a proxy that terminates TLS.
-    fn is_same_origin(&self, origin: &HeaderValue, request: &Parts) -> bool {
+    fn is_same_origin(&self, origin: &str, request: &Parts) -> bool {
+        let Some((scheme, address)) = origin.split_once("://") else { return false };
         let is_tls = request.extensions.get::<Encrypted>().is_some();
-        let Some((scheme, address)) = origin.to_str().ok().and_then(|origin| origin.split_once("://")) else {
-            return false;
-        };
-        // Any site can point its DNS name at this address. A server relies on `--host-whitelist`
-        // against that, but `kelson dev` must be safe without flags.
-        let host = without_port(address);
-        let is_verified = is_tls || self.hosts.is_some() || host == "localhost" || host.parse::<IpAddr>().is_ok();
-        (scheme == "https" || scheme == "http" && !is_tls)
-            && address.eq_ignore_ascii_case(authority(request))
-            && (is_verified || self.dev_urls.is_none())
+        address.eq_ignore_ascii_case(authority(request))
+            && (scheme == "https" || scheme == "http" && !is_tls && self.is_own_host(request))
+    }
+
+    /// Returns false if another site may have pointed the name in a plaintext request at this address.
+    fn is_own_host(&self, request: &Parts) -> bool {
+        let host = without_port(authority(request));
+        let is_private = host.rsplit_once('.').is_none_or(|(_, domain)| PRIVATE_DOMAINS.contains(&domain));
+        // `host_rejection` has checked the name against a whitelist.
+        is_private || host.parse::<IpAddr>().is_ok() || self.hosts.is_some()
+    }
+
+    /// Recognizes a page that another listener of this cluster served.
+    fn is_own_page(&self, origin: &str, request: &Parts, probe: &dyn Probe) -> bool {
+        let Ok(origin) = Url::parse(origin) else { return false };
+        let is_wildcard = |url: &Url| ["0.0.0.0", "::"].contains(&url.host());
+        let is_local = |url: &Url| ["localhost", "127.0.0.1", "::1"].contains(&url.host()) || is_wildcard(url);
+        let is_this_machine = origin.host() == without_port(authority(request)) && self.is_own_host(request);
+        let members = probe.members();
+        let client_urls = members.iter().flat_map(|member| &member.client_ur_ls).filter_map(|url| Url::parse(url).ok());
+        self.page_urls.iter().cloned().chain(client_urls).any(|url| {
+            let is_same_host = url.host() == origin.host() || is_local(&url) && is_local(&origin);
+            (url.scheme(), url.port()) == (origin.scheme(), origin.port())
+                && (is_same_host || is_wildcard(&url) && is_this_machine)
+        })
     }
 
     /// Rejects a host name that is not allowed, because another site may have rebound its own name
@@ -115,7 +127,7 @@ impl OriginPolicy {
         let allowed = match &self.origins {
             None => ANY,
             Some(_) => match request.headers.get(ORIGIN) {
-                Some(origin) if self.allows(origin, probe) => origin.clone(),
+                Some(origin) if self.allows(origin, request, probe) => origin.clone(),
                 _ => return headers,
             },
         };

@@ -101,16 +101,9 @@ fn request(method: &str, uri: &str) -> Request<()> {
     Request::builder().method(method).uri(uri).body(()).unwrap()
 }
 
-/// Renders the response to `GET uri`, without the CORS headers that every response has.
+/// Renders the response to `GET uri`.
 async fn get(endpoints: &HttpEndpoints, uri: &str) -> String {
-    without_cors(&round_trip(endpoints, request("GET", uri)).await)
-}
-
-fn without_cors(response: &str) -> String {
-    const CORS: &str = "access-control-allow-headers: accept, content-type, authorization\n\
-         access-control-allow-methods: POST, GET, OPTIONS, PUT, DELETE\naccess-control-allow-origin: *\n";
-    assert!(response.contains(CORS), "{response}");
-    response.replace(CORS, "")
+    round_trip(endpoints, request("GET", uri)).await
 }
 
 const TEXT: &str = "content-type: text/plain; charset=utf-8";
@@ -156,7 +149,7 @@ async fn unknown_paths_and_methods_match_go_errors() {
     }
     let not_allowed = format!("405\nallow: GET\n{TEXT}\n{NO_SNIFF}\n\nMethod Not Allowed\n");
     for (method, uri) in [("POST", "/health"), ("HEAD", "/health"), ("POST", "/livez"), ("PUT", "/version")] {
-        assert_eq!(without_cors(&round_trip(&endpoints, request(method, uri)).await), not_allowed, "{method} {uri}");
+        assert_eq!(round_trip(&endpoints, request(method, uri)).await, not_allowed, "{method} {uri}");
     }
 }
 
@@ -272,7 +265,7 @@ async fn client_listener_checks_origin_and_host() {
     let allowed = round_trip(&endpoints, request_from("GET", "foo.com:99", "http://good:80")).await;
     assert!(allowed.starts_with("200\n") && allowed.contains("\naccess-control-allow-origin: http://good:80\n"));
     let foreign = round_trip(&endpoints, request_from("GET", "127.0.0.1:2379", "http://bad")).await;
-    assert!(foreign.starts_with("200\n") && !foreign.contains("access-control"));
+    assert!(foreign.starts_with("403\n") && !foreign.contains("access-control"));
     for method in ["GET", "OPTIONS"] {
         let misdirected = round_trip(&endpoints, request_from(method, "bar.com", "http://good:80")).await;
         assert!(misdirected.starts_with(&format!("421\n{TEXT}\n{NO_SNIFF}\n\nthe host \"bar.com\"")), "{misdirected}");
@@ -286,6 +279,32 @@ async fn client_listener_checks_origin_and_host() {
     );
     let health = round_trip(&open, request("GET", "/health")).await;
     assert_eq!(health, format!("200\n{TEXT}\n\n{{\"health\":\"true\",\"reason\":\"\"}}"));
+}
+
+#[tokio::test]
+async fn default_policy_allows_only_the_members_own_pages() {
+    let metrics_url = crate::config::Url::parse("http://0.0.0.0:2381").unwrap();
+    let config = Config { listen_metrics_urls: vec![metrics_url], ..Config::for_test() };
+    let endpoints =
+        HttpEndpoints::for_clients(&config, Arc::new(FakeMember::default()), Arc::new(Metrics::new(&config)));
+    for (host, origin, status) in [
+        ("127.0.0.1:2379", "http://127.0.0.1:2379", "200"),
+        ("etcd:2379", "http://etcd:2379", "200"),
+        ("etcd.default.svc:2379", "http://etcd.default.svc:2379", "200"),
+        ("behind-tls.example", "https://behind-tls.example", "200"),
+        ("10.0.0.1:2379", "http://10.0.0.1:2381", "200"),
+        ("10.0.0.1:2379", "http://10.0.0.2:2381", "403"),
+        ("127.0.0.1:2379", "http://127.0.0.1:8080", "403"),
+        ("127.0.0.1:2379", "https://other.example", "403"),
+        ("127.0.0.1:2379", "null", "403"),
+        ("rebound.example:2379", "http://rebound.example:2379", "403"),
+        ("rebound.example.:2379", "http://rebound.example.:2379", "403"),
+        ("rebound.example:2379", "http://rebound.example:2381", "403"),
+    ] {
+        let mut request = request("GET", "/version");
+        request.headers_mut().extend([(HOST, host.parse().unwrap()), (ORIGIN, origin.parse().unwrap())]);
+        assert_eq!(&round_trip(&endpoints, request).await[..3], status, "{origin} to {host}");
+    }
 }
 
 #[tokio::test]

@@ -82,7 +82,13 @@ pub fn migrate(config: &Config) -> Result<(), Error> {
     };
     let wal_dir = etcd_wal_dir(&*disk, data_dir, config.wal_dir.as_deref())?;
     let files = open_importable(config, &*disk, data_dir, &wal_dir)?;
-    check_v2_keys(config, &*disk, &db, &wal_dir, files.wal.state.commit)?;
+    // Only etcd 3.6 and later record a storage version, and they have no v2 keys.
+    let is_count_required = files.file.meta().is_ok_and(|meta| meta.storage_version.is_empty());
+    check_v2_keys(
+        config,
+        etcd_wal::count_v2_keys(&*disk, fs::parent_of(&db), &wal_dir, files.wal.state.commit),
+        is_count_required,
+    )?;
     tracing::info!(
         "data-dir" = %data_dir.display(),
         "local-member-id" = format!("{:x}", files.wal.member_id),
@@ -131,15 +137,18 @@ pub fn check_settings(config: &Config) -> Result<(), Error> {
     if !config.migrate_from_etcd {
         open_importable(config, &RealDisk, data_dir, &wal_dir)?;
     }
-    check_v2_keys(config, &RealDisk, &db, &wal_dir, u64::MAX)
+    check_v2_keys(config, etcd_wal::count_v2_keys(&RealDisk, fs::parent_of(&db), &wal_dir, u64::MAX), false)
 }
 
 /// Refuses to leave v2 keys behind, as etcd 3.6 does, unless `--v2-deprecation` gives them up.
-/// `commit` is the WAL's commit index.
-fn check_v2_keys(config: &Config, disk: &dyn Disk, db: &Path, wal_dir: &Path, commit: u64) -> Result<(), Error> {
+fn check_v2_keys(
+    config: &Config,
+    count: Result<usize, impl std::fmt::Display>,
+    is_count_required: bool,
+) -> Result<(), Error> {
     let stage = config.settings.get("v2-deprecation").map(String::as_str);
     let may_drop = matches!(stage, Some("write-only-drop-data" | "write-only-skip-check"));
-    match etcd_wal::count_v2_keys(disk, fs::parent_of(db), wal_dir, commit) {
+    match count {
         Ok(0) => {}
         Ok(keys) if may_drop => tracing::warn!(
             "v2-keys" = keys,
@@ -152,7 +161,13 @@ fn check_v2_keys(config: &Config, disk: &dyn Disk, db: &Path, wal_dir: &Path, co
             )));
         }
         // The count needs a v2 snapshot that the WAL continues, which the import itself does not.
-        Err(error) => tracing::warn!(%error, "cannot count etcd's v2 keys; if there are any, they are not imported"),
+        Err(error) if is_count_required && !may_drop => {
+            return Err(Error::Recovery(format!(
+                "cannot count etcd's v2 keys, which kelson cannot import ({error}); nothing was changed. Put etcd's \
+                 .snap files back, or set --v2-deprecation=write-only-drop-data to import without any v2 keys"
+            )));
+        }
+        Err(_) => {}
     }
     Ok(())
 }

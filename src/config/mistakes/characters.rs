@@ -29,7 +29,7 @@ fn describe(what: &str, value: &str) -> Option<String> {
     stray_character(value).map(|character| format!("{what} \"{}\" has {character}", excerpt(value)))
 }
 
-/// Fails if a value selects another location than intended, or hides one of kelson's own flags.
+/// Fails if a value selects another location than intended, or hides a flag.
 /// Returns a note for each other mistake, because etcd accepts them.
 pub(in crate::config) fn check_values(builder: &ConfigBuilder) -> Result<Vec<String>, String> {
     let mut notes = Vec::new();
@@ -40,11 +40,7 @@ pub(in crate::config) fn check_values(builder: &ConfigBuilder) -> Result<Vec<Str
         }
         // An unset shell variable makes a flag take the next flag as its value.
         if let Some(flag) = value.strip_prefix("--").and_then(|rest| flags::find(rest.split('=').next()?)) {
-            let note = format!("--{name} has no value, and takes --{} for it", flag.name);
-            if flag.is_extension {
-                return Err(note);
-            }
-            notes.push(note);
+            return Err(format!("--{name} has no value, and takes --{} for it", flag.name));
         }
         let Some(character) = stray_character(value) else { continue };
         if LOCATIONS.contains(name) || flags::find(name).is_some_and(|flag| matches!(flag.kind, Kind::Path(_))) {

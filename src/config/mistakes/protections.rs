@@ -1,14 +1,16 @@
-//! Reports configurations that ask for encryption, backups, auditing or self-healing and would run
-//! without it. Nothing else would reveal such a mistake before the protection is needed.
+//! Rejects configurations that ask for a protection, such as encryption or client certificates, and
+//! would run without it. Nothing else would reveal such a mistake before the protection is needed.
+//!
+//! `args`, `file` and `variables` report every setting that they did not apply, after they have
+//! applied the others.
 
-use std::collections::BTreeMap;
-use std::fs::File;
-use std::path::Path;
+use std::sync::LazyLock;
 
 use strsim::osa_distance;
 
-use super::values;
 use crate::config::builder::ConfigBuilder;
+use crate::config::flag::Flag;
+use crate::config::go_parse::parse_bool;
 use crate::config::text::letters;
 use crate::config::{AuditLog, Backup, flags};
 
@@ -18,32 +20,67 @@ pub(in crate::config) struct Protection {
     title: &'static str,
     /// The flags that turn it on. One is enough.
     pub switches: &'static [&'static str],
-    /// The start of other names that an operator may guess, in the form of [`letters`].
-    stem: &'static str,
+    /// The block of the configuration file that has its keys, or `None` for the top level.
+    block: Option<&'static str>,
 }
 
-pub(super) const ENCRYPTION: Protection =
-    Protection { title: "encryption", switches: &["encryption-key-file", "encryption-kms"], stem: "encrypt" };
-const BACKUPS: Protection = Protection { title: "backups", switches: &["backup-dir", "backup-url"], stem: "backup" };
-const AUDIT: Protection = Protection { title: "the audit log", switches: &["audit-log"], stem: "audit" };
+const fn general(title: &'static str, switches: &'static [&'static str]) -> Protection {
+    Protection { title, switches, block: None }
+}
 
-static PROTECTIONS: [Protection; 6] = [
+const fn for_clients(title: &'static str, switches: &'static [&'static str]) -> Protection {
+    Protection { title, switches, block: Some("client-transport-security") }
+}
+
+const fn for_peers(title: &'static str, switches: &'static [&'static str]) -> Protection {
+    Protection { title, switches, block: Some("peer-transport-security") }
+}
+
+pub(super) const ENCRYPTION: Protection = general("encryption", &["encryption-key-file", "encryption-kms"]);
+const BACKUPS: Protection = general("backups", &["backup-dir", "backup-url"]);
+const AUDIT: Protection = general("the audit log", &["audit-log"]);
+
+static PROTECTIONS: [Protection; 17] = [
     ENCRYPTION,
     BACKUPS,
     AUDIT,
-    Protection { title: "self-healing", switches: &["self-heal"], stem: "selfheal" },
-    Protection { title: "resyncing", switches: &["resync-from-peers"], stem: "resync" },
-    Protection { title: "the spare role", switches: &["spare"], stem: "spare" },
+    general("self-healing", &["self-heal"]),
+    general("resyncing", &["resync-from-peers"]),
+    general("the spare role", &["spare"]),
+    general("the check of host names", &["host-whitelist"]),
+    general("the minimum TLS version", &["tls-min-version"]),
+    general("the list of cipher suites", &["cipher-suites"]),
+    for_clients("TLS for clients", &["cert-file", "auto-tls"]),
+    for_clients("the check of client certificates", &["trusted-ca-file", "client-cert-auth"]),
+    for_clients("the clients' revocation list", &["client-crl-file"]),
+    for_clients("the check of the clients' names", &["client-cert-allowed-hostname", "client-cert-allowed-cn"]),
+    for_peers("TLS for peers", &["peer-cert-file", "peer-auto-tls"]),
+    for_peers("the check of peer certificates", &["peer-trusted-ca-file", "peer-client-cert-auth"]),
+    for_peers("the peers' revocation list", &["peer-crl-file"]),
+    for_peers("the check of the peers' names", &["peer-cert-allowed-hostname", "peer-cert-allowed-cn"]),
 ];
 
-/// The starts of other names for a switch, in the form of [`letters`].
-const SYNONYMS: [(&str, &str); 5] = [
-    ("encryptionkey", "encryptionkeyfile"),
-    ("kmsendpoint", "encryptionkms"),
-    ("kmssocket", "encryptionkms"),
-    ("autoheal", "selfheal"),
-    ("autopilot", "selfheal"),
+/// Other names for a switch, in the form of [`letters`].
+const SYNONYMS: [(&str, &str); 6] = [
+    ("encryption", "encryption-key-file"),
+    ("encryptionkey", "encryption-key-file"),
+    ("kmsendpoint", "encryption-kms"),
+    ("kmssocket", "encryption-kms"),
+    ("autoheal", "self-heal"),
+    ("autopilot", "self-heal"),
 ];
+
+/// Other names for a TLS switch, which may follow `client` or `peer`, with the flag of each side.
+const TLS_SYNONYMS: [(&[&str], &str, &str); 5] = [
+    (&["trustedcafile", "trustedca", "cafile"], "trusted-ca-file", "peer-trusted-ca-file"),
+    (&["certauth", "clientauth", "clientcertauth", "certauthentication"], "client-cert-auth", "peer-client-cert-auth"),
+    (&["crlfile", "crl"], "client-crl-file", "peer-crl-file"),
+    (&["allowedcn", "certallowedcn"], "client-cert-allowed-cn", "peer-cert-allowed-cn"),
+    (&["allowedhostname", "certallowedhostname"], "client-cert-allowed-hostname", "peer-cert-allowed-hostname"),
+];
+
+/// Names that are too general for a prefix that other programs use too.
+const STEMS: [(&str, &str); 3] = [("backup", "backup-dir"), ("audit", "audit-log"), ("resync", "resync-from-peers")];
 
 /// Words and endings after which a name still locates or enables its feature, as in `AUDIT_LOG_PATH`.
 /// Any other word, as in `AUDIT_LOG_MAXSIZE`, would not have turned the feature on.
@@ -54,40 +91,106 @@ const SWITCH_WORDS: &str = "addr address bucket dest destination dir directory e
 /// A name that ends in one of [`SWITCH_WORDS`], but only tunes kube-apiserver's audit log.
 const AUDIT_LOG_MODE: &str = "auditlogmode";
 
-/// A name may differ from a switch by one edit for this many letters.
+/// A name may differ from a known one by one edit for this many letters.
 const LETTERS_PER_TYPO: usize = 4;
+
+/// Every flag's name and synonyms, in the form of [`letters`], with that flag.
+static SPELLINGS: LazyLock<Vec<(String, &'static str)>> = LazyLock::new(|| {
+    let mut spellings: Vec<_> =
+        flags::all().chain(flags::FILE_ONLY).map(|flag| (letters(flag.name), flag.name)).collect();
+    spellings.extend(SYNONYMS.map(|(synonym, switch)| (synonym.to_owned(), switch)));
+    for (synonyms, client, peer) in TLS_SYNONYMS {
+        for (side, switch) in [("", client), ("client", client), ("peer", peer)] {
+            spellings.extend(synonyms.iter().map(|synonym| (format!("{side}{synonym}"), switch)));
+        }
+    }
+    spellings
+});
 
 /// Returns false for a value that would leave a protection off under the right name too.
 pub(in crate::config) fn is_enabling(value: &str) -> bool {
     !["", "0", "false", "no", "off"].contains(&value.trim().to_ascii_lowercase().as_str())
 }
 
-/// Returns the protection and the switch that `name` probably means. If `is_shared`, other programs
-/// use such names too, as in `ETCD_BACKUP_SCHEDULE`, so only a close match counts.
-pub(in crate::config) fn intended(name: &str, is_shared: bool) -> Option<(&'static Protection, &'static str)> {
-    let name = letters(name);
-    let prefixes = ["etcd", "kelson", "experimental", "enable"];
-    let name = prefixes.iter().fold(name.as_str(), |name, prefix| name.strip_prefix(prefix).unwrap_or(name));
-    if name == AUDIT_LOG_MODE || flags::all().any(|flag| letters(flag.name) == name && switched_by(flag.name).is_none())
-    {
-        return None;
+/// A flag that turns a protection on.
+#[derive(Clone, Copy)]
+pub(in crate::config) struct Switch {
+    pub flag: &'static Flag,
+    protection: &'static Protection,
+}
+
+impl Switch {
+    /// Returns the switch with exactly this name.
+    pub fn named(name: &str) -> Option<Self> {
+        let flag = flags::find(name).or_else(|| flags::FILE_ONLY.iter().find(|flag| flag.name == name))?;
+        let protection = PROTECTIONS.iter().find(|protection| protection.switches.contains(&flag.name))?;
+        Some(Self { flag, protection })
     }
-    let name = SYNONYMS.iter().find(|(start, _)| is_variant(name, start)).map_or(name, |(_, switch)| switch);
-    let name = if name == "encryption" { "encryptionkeyfile" } else { name };
-    PROTECTIONS.iter().find_map(|protection| {
-        let distances = protection.switches.iter().map(|switch| (osa_distance(name, &letters(switch)), *switch));
-        let (edits, switch) = distances.min()?;
-        let expected = letters(switch);
-        let edits_max = expected.len() / LETTERS_PER_TYPO - usize::from(is_shared);
+
+    /// Returns the switch that `name` probably means. If `is_shared`, other programs use such names
+    /// too, as in `ETCD_BACKUP_SCHEDULE`, so only a close match counts.
+    pub fn intended_by(name: &str, is_shared: bool) -> Option<Self> {
+        let name = letters(name).replace("transportsecurity", "");
+        let prefixes = ["etcd", "kelson", "cfg", "experimental", "enable"];
+        let name = prefixes.iter().fold(name.as_str(), |name, prefix| name.strip_prefix(prefix).unwrap_or(name));
+        let (edits, nearest, flag) = SPELLINGS
+            .iter()
+            .map(|(known, flag)| (osa_distance(name, known), known, flag))
+            .min_by_key(|found| found.0)?;
+        if edits == 0 || name == AUDIT_LOG_MODE {
+            return Self::named(flag).filter(|_| edits == 0);
+        }
+        let stems = STEMS.into_iter().filter(|_| !is_shared);
+        let starts = SPELLINGS.iter().map(|(known, flag)| (known.as_str(), *flag)).chain(stems);
+        let variant = starts.filter(|(start, _)| is_variant(name, start)).find_map(|(_, flag)| Self::named(flag));
+        let is_typo = edits + usize::from(is_shared) <= nearest.len() / LETTERS_PER_TYPO;
         // Plaintext on a disk cannot be taken back, so every guess at encryption counts.
-        let is_guess =
-            is_variant(name, protection.stem) || protection.is_encryption() && name.starts_with(protection.stem);
-        let is_match = edits <= edits_max
-            || protection.switches.iter().any(|switch| is_variant(name, &letters(switch)))
-            || is_guess && !is_shared;
-        let completed = protection.switches.iter().copied().find(|switch| letters(switch).starts_with(name));
-        is_match.then_some((protection, completed.unwrap_or(switch)))
-    })
+        let is_encryption = !is_shared && name.starts_with("encrypt");
+        variant
+            .or_else(|| is_typo.then(|| Self::named(flag)).flatten())
+            .or_else(|| is_encryption.then(|| Self::named(ENCRYPTION.switches[0])).flatten())
+    }
+
+    /// Returns true if `value` turns the protection on.
+    pub fn is_turned_on_by(self, value: &str) -> bool {
+        let is_false = self.flag.is_bool() && parse_bool(value) == Ok(false);
+        is_enabling(value) && !is_false && value != self.flag.default
+    }
+
+    /// Names the place of this switch in a configuration file.
+    pub fn key(self) -> String {
+        match self.protection.block {
+            Some(block) => format!("it under {block}"),
+            None => self.flag.name.to_owned(),
+        }
+    }
+
+    /// Rejects the configuration for `mistake`, unless a valid setting turns the protection on.
+    pub fn require(self, builder: &mut ConfigBuilder, mistake: &str, fix: &str) {
+        self.protection.require(builder, mistake, fix);
+    }
+
+    /// Checks the empty value that `subject` gives this switch, as an unset template variable does.
+    /// etcd's sample configuration and its installers leave etcd's own settings empty.
+    pub fn check_empty(self, builder: &mut ConfigBuilder, subject: &str) {
+        if self.flag.is_extension && !self.flag.is_bool() {
+            self.require(builder, &format!("{subject} is empty"), "give it a value, or remove it");
+        }
+    }
+
+    /// Checks a `value` that `subject` gives this switch beside a configuration file.
+    pub fn check_beside_file(self, builder: &mut ConfigBuilder, subject: &str, value: &str) {
+        if !self.is_turned_on_by(value) {
+            return;
+        }
+        let mistake = format!("{subject} is ignored with a configuration file");
+        let in_file = builder.settings().get(self.flag.name).filter(|_| !self.flag.is_bool());
+        if in_file.is_some_and(|in_file| in_file != value) {
+            builder.reject(format!("{mistake}, and the file has another value: set it only in the file"));
+        } else {
+            self.require(builder, &mistake, &format!("set {} in the file", self.key()));
+        }
+    }
 }
 
 /// Returns true if `name` is `start`, followed only by [`SWITCH_WORDS`].
@@ -99,113 +202,46 @@ fn is_variant(name: &str, start: &str) -> bool {
     rest.is_empty()
 }
 
-/// Returns the protection that the flag `name` turns on.
-pub(in crate::config) fn switched_by(name: &str) -> Option<&'static Protection> {
-    PROTECTIONS.iter().find(|protection| protection.switches.contains(&name))
-}
-
 impl Protection {
-    fn is_encryption(&self) -> bool {
-        self.stem == ENCRYPTION.stem
-    }
-
-    pub(super) fn is_backups(&self) -> bool {
-        self.stem == BACKUPS.stem
-    }
-
-    fn is_set(&self, builder: &ConfigBuilder) -> bool {
-        self.switches.iter().any(|switch| builder.settings().get(switch).is_some_and(|value| !value.is_empty()))
-    }
-
-    /// Rejects the configuration for `mistake`, unless a valid setting decides on this protection.
-    /// All settings must have been applied.
-    pub fn require(&self, builder: &mut ConfigBuilder, mistake: &str, fix: &str) {
-        if !self.is_set(builder) {
+    fn require(&self, builder: &mut ConfigBuilder, mistake: &str, fix: &str) {
+        let is_on = |name: &&str| {
+            let setting = Switch::named(name).zip(builder.settings().get(name));
+            setting.is_some_and(|(switch, value)| switch.is_turned_on_by(value))
+        };
+        if !self.switches.iter().any(is_on) {
             builder.reject(format!("{mistake}, so {} would be off: {fix}", self.title));
         }
     }
+}
 
-    /// Like [`Self::require`], but the member starts, and only `check-config` fails.
-    pub fn warn_if_off(&self, builder: &mut ConfigBuilder, mistake: &str, fix: &str) {
-        if !self.is_set(builder) {
-            builder.warn_unsafe(format!("{mistake}, which leaves {} off: {fix}", self.title));
-        }
-    }
-
-    /// Handles a `value` of the switch `name` that `mistake` hides. Releases started with this.
-    ///
-    /// Encryption is turned on if its key exists, because plaintext on a disk cannot be taken back.
-    /// The other protections stay off, because they act outside the member: a test copy with a hidden
-    /// backup location would expire the backups of its original.
-    pub fn handle_hidden(&self, builder: &mut ConfigBuilder, name: &str, value: &str, mistake: &str, fix: &str) {
-        let has_key = match name {
-            "encryption-key-file" => Path::new(value).is_file() && File::open(value).is_ok(),
-            "encryption-kms" => value.strip_prefix("unix://").is_some_and(|socket| Path::new(socket).exists()),
-            _ => false,
-        };
-        if let Some(flag) = flags::find(name).filter(|_| has_key && !self.is_set(builder))
-            && flag.set(builder, value).is_ok()
-        {
-            builder.mark_given(flag.name);
-            builder.warn_unsafe(format!("{mistake}: {fix}. The member encrypts its data with that key, so keep it"));
-        }
-        self.warn_if_off(builder, mistake, fix);
+/// Checks one flag of the command line, which a later one or a configuration file may have replaced.
+pub(in crate::config) fn check_flag(builder: &mut ConfigBuilder, name: &str, value: &str, has_file: bool) {
+    let Some(switch) = Switch::named(name) else { return };
+    let subject = format!("--{name}");
+    if value.is_empty() {
+        switch.check_empty(builder, &subject);
+    } else if has_file {
+        switch.check_beside_file(builder, &subject, value);
+    } else if switch.is_turned_on_by(value) {
+        switch.require(builder, &format!("{subject} is repeated with another value"), "give it once");
     }
 }
 
-/// Checks the command line, in `ignored`, which a configuration file has replaced.
-pub(in crate::config) fn check_ignored_flags(builder: &mut ConfigBuilder, ignored: &ConfigBuilder) {
-    for (name, value) in ignored.settings() {
-        let mistake = format!("--{name} is ignored with a configuration file");
-        values::check_ignored_retention(builder, name, false, &mistake);
-        if let Some(protection) = switched_by(name).filter(|_| is_enabling(value)) {
-            protection.require(builder, &mistake, &format!("set {name} in the file"));
-        }
-    }
-}
-
-/// Checks the switches that are empty on the command line, as an unset shell variable leaves them.
-/// `values` has the last value of each flag that was not empty.
-pub(in crate::config) fn check_empty_flags(builder: &mut ConfigBuilder, values: &BTreeMap<String, String>) {
-    for protection in &PROTECTIONS {
-        for name in protection.switches {
-            if !builder.is_given(name) || protection.is_set(builder) {
-                continue;
-            }
-            if let Some(value) = values.get(*name) {
-                protection.handle_hidden(
-                    builder,
-                    name,
-                    value,
-                    &format!("--{name} is repeated as empty"),
-                    "give it once",
-                );
-            } else {
-                warn_empty(builder, name, &format!("--{name}"));
-            }
-        }
-    }
-}
-
-/// Warns if the flag `name`, which `subject` gives an empty value, leaves a protection off.
-pub(in crate::config) fn warn_empty(builder: &mut ConfigBuilder, name: &str, subject: &str) {
-    if let Some(protection) = switched_by(name).filter(|protection| !protection.is_set(builder)) {
-        builder.warn(format!("{subject} is empty, which leaves {} off", protection.title));
-    }
-}
-
-/// Warns about settings that tune a protection that is off. They would not have turned it on, and
-/// templates set them regardless, so they are no error.
+/// Rejects settings that tune a protection that is off. Defaults pass, because templates set them
+/// regardless.
 pub(in crate::config) fn check_dependents(builder: &mut ConfigBuilder) {
-    let is_backup_tuned =
-        builder.config.backup != Backup::default() || builder.config.feature_gates.compresses_base_backups;
-    let is_audit_tuned = builder.config.audit_log != AuditLog::default();
-    for (protection, is_tuned) in [(BACKUPS, is_backup_tuned), (AUDIT, is_audit_tuned)] {
-        let is_dependent = |name: &&str| name.starts_with(protection.stem) && !protection.switches.contains(name);
+    let config = &builder.config;
+    let tuned = [
+        (ENCRYPTION, "encryption-", config.feature_gates.compresses_encrypted),
+        (BACKUPS, "backup-", config.backup != Backup::default() || config.feature_gates.compresses_base_backups),
+        (AUDIT, "audit-log-", config.audit_log != AuditLog::default()),
+    ];
+    for (protection, prefix, _) in tuned.into_iter().filter(|(.., is_tuned)| *is_tuned) {
+        let is_dependent = |name: &&str| name.starts_with(prefix) && !protection.switches.contains(name);
         let dependents: Vec<_> = builder.settings().keys().copied().filter(is_dependent).collect();
-        if is_tuned && !protection.is_set(builder) {
-            let (dependents, switches) = (dependents.join(" and --"), protection.switches.join(" or --"));
-            builder.warn(format!("ignoring --{dependents}, because --{switches} is not set"));
+        if !dependents.is_empty() {
+            let mistake = format!("--{} is not set", protection.switches.join(" or --"));
+            protection.require(builder, &mistake, &format!("set it, or remove --{}", dependents.join(" and --")));
         }
     }
 }

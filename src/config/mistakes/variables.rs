@@ -5,7 +5,7 @@ use std::ffi::OsString;
 
 use strsim::osa_distance;
 
-use super::protections::{ENCRYPTION, Protection, intended, is_enabling, warn_empty};
+use super::protections::{ENCRYPTION, Switch, is_enabling};
 use super::values::check_ignored_retention;
 use crate::config::builder::ConfigBuilder;
 use crate::config::flag::Flag;
@@ -25,21 +25,24 @@ struct Variable {
     setting: String,
     /// True for etcd's prefix, which scripts and images also use for their own variables.
     is_shared: bool,
-    is_enabling: bool,
+    /// True for etcdctl's prefix, under which etcd's names describe a client.
+    is_for_client: bool,
+    value: String,
 }
 
 impl Variable {
     fn parse((name, value): &(OsString, OsString)) -> Option<Self> {
-        let (name, value) = (name.to_string_lossy().into_owned(), value.to_string_lossy());
+        let (name, value) = (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned());
         let (prefix, setting) = name.split_once(['_', '-'])?;
         let prefix = letters(prefix);
-        let is_own = osa_distance(&prefix, "kelson") <= 1;
-        let is_relevant = is_own || osa_distance(&prefix, "etcd") <= 1 || prefix == "etcdctl";
-        (is_relevant && !value.is_empty() && !is_service_link(&name, &value)).then(|| Self {
+        let (is_own, is_for_client) = (osa_distance(&prefix, "kelson") <= 1, prefix == "etcdctl");
+        let is_relevant = is_own || osa_distance(&prefix, "etcd") <= 1 || is_for_client;
+        (is_relevant && !is_service_link(&name, &value)).then(|| Self {
             name: name.clone(),
             setting: setting.to_owned(),
             is_shared: !is_own && !setting.starts_with("KELSON_"),
-            is_enabling: is_enabling(&value),
+            is_for_client,
+            value,
         })
     }
 
@@ -48,18 +51,10 @@ impl Variable {
         self.name == expected || flag.is_extension && self.name == format!("ETCD_{expected}")
     }
 
-    fn protection(&self) -> Option<(&'static Protection, &'static Flag)> {
-        let (protection, switch) = intended(&self.setting, self.is_shared).filter(|_| self.is_enabling)?;
-        Some((protection, flags::find(switch)?))
-    }
-
-    fn report(&self, builder: &mut ConfigBuilder, protection: &Protection, mistake: &str, fix: &str) {
-        // Backup scripts often share the member's environment file, and have names such as `ETCD_BACKUP_DIR`.
-        if self.is_shared && protection.is_backups() {
-            protection.warn_if_off(builder, mistake, fix);
-        } else {
-            protection.require(builder, mistake, fix);
-        }
+    /// Returns the switch that this variable sets or probably means.
+    fn switch(&self) -> Option<Switch> {
+        Switch::intended_by(&self.setting, self.is_shared)
+            .filter(|switch| switch.flag.is_extension || !self.is_for_client)
     }
 
     fn mistake(&self) -> String {
@@ -74,32 +69,25 @@ impl Variable {
 /// Rejects variables that were meant to set something important. All settings must have been
 /// applied. With `has_file`, even correct variables are ignored.
 pub(in crate::config) fn check(builder: &mut ConfigBuilder, env: &[(OsString, OsString)], has_file: bool) {
-    for (name, _) in env.iter().filter(|(_, value)| value.is_empty() && !has_file) {
-        if let Some(flag) = flags::all().find(|flag| *name == *flag.env_var()) {
-            warn_empty(builder, flag.name, &flag.env_var());
-        }
-    }
     for variable in env.iter().filter_map(Variable::parse) {
+        let (name, value) = (excerpt(&variable.name), variable.value.as_str());
         let is_known = flags::all().any(|flag| variable.sets(flag));
-        if has_file || !is_known {
-            let mistake = format!("the environment variable {} is ignored", excerpt(&variable.name));
+        if !value.is_empty() && (has_file || !is_known) {
+            let mistake = format!("the environment variable {name} is ignored");
             check_ignored_retention(builder, &variable.setting, variable.is_shared, &mistake);
         }
-        match variable.protection() {
-            Some((protection, flag)) if has_file && (!is_known || variable.sets(flag)) => {
-                let mistake = format!("{} is ignored with a configuration file", excerpt(&variable.name));
-                variable.report(builder, protection, &mistake, &format!("set {} in the file", flag.name));
+        match variable.switch() {
+            Some(switch) if variable.sets(switch.flag) && value.is_empty() => switch.check_empty(builder, &name),
+            Some(switch) if variable.sets(switch.flag) && has_file => switch.check_beside_file(builder, &name, value),
+            Some(switch) if !is_known && switch.is_turned_on_by(value) => {
+                let fix = match has_file || flags::find(switch.flag.name).is_none() {
+                    true => format!("set {} in the file", switch.key()),
+                    false => format!("use {}, or unset it", switch.flag.env_var()),
+                };
+                switch.require(builder, &variable.mistake(), &fix);
             }
-            _ if has_file || is_known => {}
-            Some((protection, flag)) => {
-                variable.report(
-                    builder,
-                    protection,
-                    &variable.mistake(),
-                    &format!("use {}, or unset it", flag.env_var()),
-                );
-            }
-            None => check_other(builder, &variable),
+            _ if has_file || is_known || value.is_empty() => {}
+            _ => check_other(builder, &variable),
         }
     }
 }
@@ -113,7 +101,7 @@ fn check_other(builder: &mut ConfigBuilder, variable: &Variable) {
         None if setting == "configfile" => ("ETCD_CONFIG_FILE".to_owned(), true),
         Some(_) | None => return,
     };
-    if stray_character(&variable.name).is_some() || is_critical && variable.is_enabling && !variable.is_shared {
+    if stray_character(&variable.name).is_some() || is_critical && is_enabling(&variable.value) && !variable.is_shared {
         builder.reject(format!("{}: use {expected}, or unset it", variable.mistake()));
     }
 }
@@ -121,17 +109,21 @@ fn check_other(builder: &mut ConfigBuilder, variable: &Variable) {
 /// Returns the key flags that the environment sets, with their values, for the offline commands.
 ///
 /// # Errors
-/// Fails if there are none, but a variable was probably meant as one.
+/// Fails if there are none, but a variable is empty or was probably meant as one.
 pub fn encryption_flags(
     env: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<Vec<(&'static str, String)>, String> {
     let (mut found, mut error) = (Vec::new(), None);
-    for pair in env {
-        let Some(variable) = Variable::parse(&pair) else { continue };
-        match variable.protection().filter(|(_, flag)| ENCRYPTION.switches.contains(&flag.name)) {
-            Some((_, flag)) if variable.sets(flag) => found.push((flag.name, pair.1.to_string_lossy().into_owned())),
-            Some((_, flag)) => error = Some(format!("{}: use {}, or unset it", variable.mistake(), flag.env_var())),
-            None => {}
+    for variable in env.into_iter().filter_map(|pair| Variable::parse(&pair)) {
+        let Some(Switch { flag, .. }) = variable.switch() else { continue };
+        match (variable.sets(flag), variable.value.as_str()) {
+            _ if !ENCRYPTION.switches.contains(&flag.name) => {}
+            (true, "") => error = Some(format!("{} is empty: give it a value, or unset it", variable.name)),
+            (true, value) => found.push((flag.name, value.to_owned())),
+            (false, value) if is_enabling(value) => {
+                error = Some(format!("{}: use {}, or unset it", variable.mistake(), flag.env_var()));
+            }
+            (false, _) => {}
         }
     }
     error.filter(|_| found.is_empty()).map_or(Ok(found), Err)

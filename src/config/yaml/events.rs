@@ -32,14 +32,12 @@ pub struct Error {
     pub problem: String,
 }
 
-/// Parses all documents, with collections nested at most `depth_max` deep. etcd reads only the first,
-/// so an error in a later one just ends the events.
+/// Parses all documents, with collections nested at most `depth_max` deep.
 #[expect(unsafe_code, reason = "libyaml has a C-style interface")]
 pub fn documents(source: &str, depth_max: usize) -> Result<Vec<Event>, Error> {
     let (mut parser, mut event) = (MaybeUninit::<libyaml_rs::yaml_parser_t>::uninit(), MaybeUninit::uninit());
     let (parser, event) = (parser.as_mut_ptr(), event.as_mut_ptr());
     let (mut events, mut depth) = (Vec::new(), 0);
-    let mut has_document = false;
     // SAFETY: The parser is initialized first, never moves, and is deleted before `source` can go
     // away. An event is read only after a successful parse, and deleted once.
     unsafe {
@@ -55,7 +53,6 @@ pub fn documents(source: &str, depth_max: usize) -> Result<Vec<Event>, Error> {
             libyaml_rs::yaml_event_delete(event);
             match kind {
                 libyaml_rs::YAML_STREAM_END_EVENT => break Ok(()),
-                libyaml_rs::YAML_DOCUMENT_END_EVENT => has_document = true,
                 libyaml_rs::YAML_SEQUENCE_START_EVENT | libyaml_rs::YAML_MAPPING_START_EVENT => depth += 1,
                 libyaml_rs::YAML_SEQUENCE_END_EVENT | libyaml_rs::YAML_MAPPING_END_EVENT => depth -= 1,
                 _ => {}
@@ -65,7 +62,7 @@ pub fn documents(source: &str, depth_max: usize) -> Result<Vec<Event>, Error> {
             }
         };
         libyaml_rs::yaml_parser_delete(parser);
-        if has_document { Ok(events) } else { result.map(|()| events) }
+        result.map(|()| events)
     }
 }
 

@@ -58,14 +58,20 @@ pub enum Scalar {
     Merge,
 }
 
-/// The first document of a file, and what etcd's decoder drops.
+/// The document of a file.
 pub struct Document<'a> {
     /// `None` if the file has no document.
     pub root: Option<Rc<Node<'a>>>,
-    /// Every key with its value, including overridden ones and those of later documents.
-    pub pairs: Vec<[Rc<Node<'a>>; 2]>,
-    /// The line of the first key in a later document.
-    pub ignored_line: Option<usize>,
+    /// Every key with its value, including overridden ones.
+    pub pairs: Vec<Pair<'a>>,
+}
+
+/// A key and its value.
+pub struct Pair<'a> {
+    /// The key of the enclosing block, or `None` at the top level.
+    pub block: Option<Rc<Node<'a>>>,
+    pub key: Rc<Node<'a>>,
+    pub value: Rc<Node<'a>>,
 }
 
 /// Parses a file. An error quotes the offending line.
@@ -97,7 +103,7 @@ struct Composer<'a> {
     source: &'a str,
     events: std::vec::IntoIter<Event>,
     anchors: HashMap<String, Rc<Node<'a>>>,
-    pairs: Vec<[Rc<Node<'a>>; 2]>,
+    pairs: Vec<Pair<'a>>,
     aliased_nodes: usize,
     /// End of the last event in `source`.
     end: usize,
@@ -105,16 +111,19 @@ struct Composer<'a> {
 
 impl<'a> Composer<'a> {
     fn document(mut self) -> Result<Document<'a>, Error> {
-        let root = self.node()?;
-        let first_pairs = self.pairs.len();
-        // An error in a later document must not prevent a start.
-        while let Ok(Some(_)) = self.node() {}
-        let ignored_line = self.pairs[first_pairs..].iter().map(|[key, _]| key.line).min();
-        Ok(Document { root, pairs: self.pairs, ignored_line })
+        let root = self.node(None)?;
+        while let Some(later) = self.node(None)? {
+            // etcd would ignore these settings.
+            if !matches!(later.value, Value::Scalar(_, Scalar::Null)) {
+                let problem = "a second document begins here; remove the --- before it".to_owned();
+                return Err(Error { line: later.line, problem });
+            }
+        }
+        Ok(Document { root, pairs: self.pairs })
     }
 
-    /// The next node, or `None` at the end of a collection.
-    fn node(&mut self) -> Result<Option<Rc<Node<'a>>>, Error> {
+    /// The next node, or `None` at the end of a collection. `block` is the key that it belongs to.
+    fn node(&mut self, block: Option<&Rc<Node<'a>>>) -> Result<Option<Rc<Node<'a>>>, Error> {
         let Some(Event { kind, anchor, line, span }) = self.events.next() else { return Ok(None) };
         let error = |problem| Error { line, problem };
         self.end = span.end;
@@ -125,13 +134,15 @@ impl<'a> Composer<'a> {
             Kind::Scalar { text, tag, is_plain } => scalar(&text, tag.as_deref(), is_plain).map_err(error)?,
             Kind::SequenceStart | Kind::MappingStart => {
                 let mut children = Vec::new();
-                while let Some(child) = self.node()? {
+                let is_mapping = matches!(kind, Kind::MappingStart);
+                while let Some(child) = self.node(children.last().filter(|_| is_mapping).or(block))? {
                     (height, size) = (height.max(child.height + 1), size + child.size);
                     children.push(child);
                 }
                 match kind {
                     Kind::MappingStart => {
-                        self.pairs.extend_from_slice(children.as_chunks().0);
+                        let pairs = children.as_chunks().0.iter().cloned();
+                        self.pairs.extend(pairs.map(|[key, value]| Pair { block: block.cloned(), key, value }));
                         Value::Mapping(mapping(&children)?)
                     }
                     _ => Value::Sequence(children),

@@ -1,5 +1,5 @@
 //! Renders requests for the server log (in Go's protobuf text format) and for the audit log (as
-//! JSON). Values are replaced by their size or hash, passwords are omitted, and the output length
+//! JSON). Values are replaced by their size or keyed hash, passwords are omitted, and the output length
 //! is bounded.
 
 use std::fmt::Write;
@@ -9,7 +9,8 @@ use base64::prelude::{BASE64_STANDARD as STANDARD, Engine};
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encode_key, skip_field};
 use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, Value};
-use ring::digest::{SHA256, digest};
+use ring::hmac;
+use ring::rand::SystemRandom;
 use serde_json::{Map, Value as Json, json};
 
 use super::DESCRIPTORS;
@@ -218,9 +219,15 @@ pub fn key_to_json(bytes: &[u8]) -> Json {
     }
 }
 
+/// Returns the length and a hash that shows equal values. Its key never leaves this process, so that
+/// a reader of the log cannot test guesses.
 fn fingerprint(bytes: &[u8]) -> Json {
-    let hash: String = digest(&SHA256, bytes).as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-    json!({ "bytes": bytes.len(), "sha256": hash })
+    static KEY: LazyLock<hmac::Key> = LazyLock::new(|| {
+        hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new())
+            .expect("the system's random number generator is available")
+    });
+    let hash: String = hmac::sign(&KEY, bytes).as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    json!({ "bytes": bytes.len(), "hmac": hash })
 }
 
 /// Bounds the length of a key, which can be as large as the whole request.
@@ -256,8 +263,10 @@ mod tests {
         let RedactedRequest { fields, keys, is_truncated } =
             RedactedRequest::decode("/etcdserverpb.KV/Txn", &txn).unwrap();
         assert_eq!(keys, [(b"a".to_vec(), vec![]), (b"\xff".to_vec(), b"\0".to_vec())]);
-        let hash = "2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b";
-        let put = json!({ "key": "a", "value": { "bytes": 6, "sha256": hash }, "lease": "7" });
+        let unkeyed = "2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b";
+        let hash = &fingerprint(b"secret")["hmac"];
+        assert!(hash != unkeyed && *hash != fingerprint(b"secreT")["hmac"]);
+        let put = json!({ "key": "a", "value": { "bytes": 6, "hmac": hash }, "lease": "7" });
         let delete = json!({ "key": { "base64": "/w==" }, "range_end": "\0" });
         let success = json!([{ "request_put": put }, { "request_delete_range": delete }]);
         assert_eq!((Json::from(fields), is_truncated), (json!({ "success": success }), false));

@@ -1,8 +1,9 @@
 //! Checks of what Raft assumes but cannot verify: that a peer is the member it claims to be, that
-//! no member has lost acknowledged data, that all members share one history and entry format, and
-//! that disk writes finish in time and a snapshot finds space.
+//! no member has lost acknowledged data, that all members share one history and entry format, that
+//! none lacks a key that the others have, and that disk writes finish in time and a snapshot finds space.
 
 pub mod divergence;
+pub mod encryption;
 pub mod entry_format;
 pub mod handshake;
 pub mod hang_monitor;

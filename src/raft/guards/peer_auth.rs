@@ -39,6 +39,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
+use super::encryption;
 use super::rejection::Rejection;
 use super::rollback::RollbackGuard;
 use super::second_cluster::SecondClusterGuard;
@@ -104,6 +105,9 @@ impl PeerAuth {
         }
         if sender.has_other_history() {
             return Err(Rejection::HistoryMismatch);
+        }
+        if encryption::lacks_key_for(&self.replica, &sender) {
+            return Err(Rejection::NoKey);
         }
         self.rollback_guard.detect_own_rollback();
         if self.replica.is_rolled_back() { Err(Rejection::RolledBack) } else { Ok(()) }

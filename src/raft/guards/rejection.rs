@@ -48,6 +48,9 @@ pub enum Rejection {
     /// The sender's data belongs to another history than this member's.
     #[error("the data of the two members belongs to different histories")]
     HistoryMismatch,
+    /// The sender encrypts its data, and this member would not.
+    #[error("the receiver has no encryption key")]
+    NoKey,
     /// This member, or the sender, has lost something that it acknowledged.
     #[error("a rolled-back member takes no part in Raft")]
     RolledBack,

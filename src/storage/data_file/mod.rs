@@ -30,9 +30,7 @@ mod training;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::Permissions;
 use std::io;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -193,7 +191,6 @@ impl DataFiles {
     /// Fails if the directory cannot be created.
     pub fn temporary_in(parent: &Path) -> io::Result<Arc<Self>> {
         let dir = ScratchDir::create_in(parent)?;
-        std::fs::set_permissions(dir.path(), Permissions::from_mode(0o700))?;
         let key = DataKey::new(&random_bytes(), WrappedKey { id: 1, ..WrappedKey::default() });
         let options = Options { compresses_encrypted: true, ..Options::default() };
         let files = Self::new(Arc::new(RealDisk), dir.path().to_owned(), options);

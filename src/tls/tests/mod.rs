@@ -368,6 +368,7 @@ async fn self_signed_certificate_is_reused_and_accepted_by_peers() {
     let tls = TlsConfig { auto_tls: true, ..TlsConfig::default() };
     let config = Config {
         data_dir: Some(directory.path().join("data")),
+        listen_client_urls: vec![Url::parse("https://127.0.0.1:0").unwrap()],
         listen_peer_urls: vec![Url::parse("https://127.0.0.1:0").unwrap()],
         client_tls: tls.clone(),
         peer_tls: tls,

@@ -44,7 +44,7 @@ async fn allowed_host_names_match_a_short_wildcard_and_may_be_any_text() {
     let mut files = Files::new();
     files.tls.allowed_hostnames = vec!["no host".into(), "etcd-0.etcd".into(), "[::1]".into()];
     files.tls.skip_client_san_verification = true;
-    let warnings = config::tls::check(&mut files.config()).unwrap();
+    let warnings = config::tls::check(&files.config()).unwrap();
     assert_eq!(warnings, ["--peer-cert-allowed-hostname: \"no host\" is neither a host name nor an IP address"]);
     let acceptor = files.open().peer.unwrap();
     for (name, is_allowed) in [("*.etcd", true), ("::1", true), ("*.etcd-0.etcd", false), ("etcd", false)] {

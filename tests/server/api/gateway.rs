@@ -373,7 +373,6 @@ async fn paths_are_normalised_as_in_go() {
     ] {
         let (head, _) = http_request(&member, asked, &[], r#"{"key":"YQ=="}"#).await;
         assert_eq!((head.status, head.header("location")), (307, Some(location)), "{asked}");
-        assert_eq!(head.header("access-control-allow-origin"), Some("*"), "{asked}");
     }
     for asked in ["POST /v3/kv/%72ange", "GET /%68ealth"] {
         let (head, body) = http_request(&member, asked, &[], r#"{"key":"YQ=="}"#).await;
@@ -483,7 +482,10 @@ async fn gateway_honours_enable_flag_host_whitelist_and_cors() {
             (if allowed.is_some() { 200 } else { 403 }, allowed)
         );
         let (head, _) = http_request(&member, "OPTIONS /v3/kv/range", &[("origin", origin)], "").await;
-        assert_eq!((head.status, head.header("access-control-allow-origin")), (200, allowed));
+        assert_eq!(
+            (head.status, head.header("access-control-allow-origin")),
+            (if allowed.is_some() { 200 } else { 403 }, allowed)
+        );
     }
     let mut http = Http::connect(&member).await;
     http.0.write_all(b"POST /v3/kv/range HTTP/1.1\r\nhost: elsewhere\r\ncontent-length: 0\r\n\r\n").await.unwrap();

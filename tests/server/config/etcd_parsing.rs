@@ -37,8 +37,14 @@ const LENIENT_SETTINGS: &[&str] = &[
     "auto-compaction-retention: +5",
     "auto-compaction-retention: -0",
 ];
-/// A file whose misplaced name etcd ignores. kelson applies it, because it selects the data directory.
-const MISPLACED_NAME: &str = "client-transport-security: {name: a, snapshot-count: x}";
+/// Files with settings that etcd ignores. kelson rejects them, because they could ask for a protection.
+const LOSSY_FILES: [&str; 5] = [
+    "client-transport-security: {name: a, snapshot-count: x}",
+    "name: a\n---\nname: b",
+    "name: a\n---\n[",
+    "name: a\n...\nx",
+    "{\"name\": \"a\"}\n{\"name\": \"b\"}",
+];
 /// A file that etcd 3.7 ignores. kelson applies it, as earlier releases of etcd do.
 const OLD_GATE: &str = "experimental-initial-corrupt-check: true";
 /// Files without settings, for which etcd uses its defaults. kelson rejects them.
@@ -96,6 +102,10 @@ fn settings(mut config: Config) -> Value {
         AutoCompaction::Periodic(period) => period,
         AutoCompaction::Revision(revisions) => Duration::from_nanos(revisions.cast_unsigned()),
     };
+    // Without origins, etcd allows all, and kelson none.
+    if config.cors.is_empty() {
+        config.cors.push("*".into());
+    }
     config.cors.sort();
     json!({
         "name": config.name,
@@ -123,7 +133,7 @@ fn configuration_is_read_as_etcd_reads_it() {
     for case in &cases {
         match (load(case), case["etcd"].as_object()) {
             (result, _) if is_empty_file(case) => assert!(result.unwrap_err().contains("file is empty")),
-            (Ok(config), Some(_)) if case["file"] == MISPLACED_NAME => assert_eq!(config.name, "a"),
+            (result, _) if LOSSY_FILES.iter().any(|text| case["file"] == *text) => assert!(result.is_err(), "{case}"),
             (Ok(config), Some(_)) if case["file"] == OLD_GATE => {
                 assert!(config.feature_gates.is_on("InitialCorruptCheck"));
             }

@@ -56,6 +56,8 @@ fn all_etcd_flags_exist_with_same_defaults() {
     ];
     for line in include_str!("../../flags/etcd-3.7.3.txt").lines() {
         let (name, default) = line.split_once(' ').unwrap_or((line, ""));
+        // etcd lets every web page use a member.
+        let default = if name == "cors" { "" } else { default };
         let expected = silent.iter().find(|(silent, _)| *silent == name).map_or(default, |(_, default)| default);
         assert_eq!(shown.get(name), Some(&expected), "--{name}");
     }
@@ -468,15 +470,16 @@ fn check_config_validates_without_starting() {
     assert_eq!(check(&["--name=a"]), (Some(0), valid, String::new()));
     let (code, text, _) = check(&["--backend-bbolt-freelist-type=array"]);
     assert!(code == Some(0) && text.starts_with("warning: ") && text.contains("bbolt"), "{text}");
+    let tls = "--listen-peer-urls=https://127.0.0.1:1";
     for (args, part) in [
         (&["--initial-cluster=b=http://127.0.0.1:1"][..], "couldn't find local name"),
-        (&["--peer-cert-file=/none.crt", "--peer-key-file=/none.key"], "/none.crt"),
+        (&[tls, "--peer-cert-file=/none.crt", "--peer-key-file=/none.key"], "/none.crt"),
         (&["--heartbeat-interval=0"], "--heartbeat-interval"),
         (&["--data-dir=/dev/null"], "/dev/null is not a directory"),
         (&["--wal-dir=/dev/null/wal"], "/dev/null is not a directory"),
         (&["--encryption-key-file=nokeys"], "nokeys"),
         (&["--auth-token=jwt,sign-method=RS256,pub-key=nope,priv-key=nope"], "nope"),
-        (&["--auto-tls", "--audit-log=/nonexistent/a"], "directory /nonexistent does not exist"),
+        (&[tls, "--peer-auto-tls", "--audit-log=/nonexistent/a"], "directory /nonexistent does not exist"),
     ] {
         let (code, _, text) = check(args);
         assert!(code == Some(1) && text.contains(part), "{text}");

@@ -65,7 +65,7 @@ async fn startup_and_shutdown_log_etcd_lines() {
         ("election-timeout", json!("1s")),
         ("snapshot-catchup-entries", json!(1000)),
         ("listen-client-urls", json!([member.client_url])),
-        ("cors", json!(["*"])),
+        ("cors", json!([])),
         ("quota-backend-bytes", json!(2_147_483_648_u64)),
         ("compact-check-time-interval", json!("1m0s")),
         ("v2-deprecation", json!("write-only")),

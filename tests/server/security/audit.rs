@@ -72,8 +72,9 @@ async fn grpc_and_gateway_calls_are_audited() {
     member.shutdown().await;
 
     let puts = audit_entries(&path, "KV/Put");
-    let hash = "2cf24dba5fb0a30e26e83b2ac5b9e29e1b161e5c1fa7425e73043362938b9824";
-    let hello = json!({ "value": { "bytes": 5, "sha256": hash } });
+    let hash = puts[0]["request"]["value"]["hmac"].as_str().unwrap();
+    assert_ne!(hash, "2cf24dba5fb0a30e26e83b2ac5b9e29e1b161e5c1fa7425e73043362938b9824", "the SHA-256 of the value");
+    let hello = json!({ "value": { "bytes": 5, "hmac": hash } });
     let shown = select_fields(&puts[0], &["user", "key", "request", "revision", "result"]);
     assert_eq!(shown, json!([null, "a", hello, 2, "OK"]), "{}", puts[0]);
     assert!(puts[0]["client"].as_str().unwrap().starts_with("127.0.0.1:") && puts[0]["duration_seconds"].is_f64());

@@ -55,17 +55,27 @@ async fn an_invalid_websocket_handshake_is_rejected() {
         ("GET", "13", "c2hvcnQ=", 400),
         ("POST", "13", NONCE, 405),
     ] {
-        let head = send(&member.endpoint, &format!("{method} /v3/watch"), &handshake(version, key, "null"), "").await;
+        let head =
+            send(&member.endpoint, &format!("{method} /v3/watch"), &handshake(version, key, "http://localhost"), "")
+                .await;
         let expected = (status, (status != 101).then_some("13"));
         assert_eq!((head.status, head.header("sec-websocket-version")), expected, "{method} {version} {key}");
     }
 }
 
 #[tokio::test]
+async fn foreign_origins_are_rejected_by_default() {
+    let member = TestServer::start_with(Config::for_test()).await;
+    assert_eq!(statuses(&member.endpoint, "https://other.test").await, [403; 3]);
+    assert_eq!(member.get("a").await, None);
+    assert_eq!(statuses(&member.endpoint, "http://localhost").await, [200, 101, 200]);
+}
+
+#[tokio::test]
 async fn a_restricted_cors_list_guards_writes_and_websockets() {
     let member = TestServer::start_with(Config { cors: vec!["http://app.test".into()], ..Config::for_test() }).await;
     for origin in ["http://other.test", "http://app.test:81", "https://app.test", "http://localhost:1", "null"] {
-        assert_eq!(statuses(&member.endpoint, origin).await, [403, 403, 200], "{origin}");
+        assert_eq!(statuses(&member.endpoint, origin).await, [403; 3], "{origin}");
     }
     assert_eq!(member.get("a").await, None);
     // The requests are addressed to `localhost`.

@@ -5,6 +5,7 @@ mod auth;
 mod certificate_expiry;
 mod certificates;
 pub mod encryption;
+mod file_modes;
 pub mod http_access;
 #[cfg(target_os = "linux")]
 mod seccomp;

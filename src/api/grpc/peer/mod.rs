@@ -255,6 +255,7 @@ fn rejection_status(rejection: &Rejection) -> Status {
         | Rejection::UnknownGroup(_)
         | Rejection::Diverged(_)
         | Rejection::HistoryMismatch
+        | Rejection::NoKey
         | Rejection::OriginMismatch => Status::failed_precondition(rejection.to_string()),
     }
 }

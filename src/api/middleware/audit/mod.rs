@@ -204,8 +204,8 @@ fn unusable_output(path: &Path, error: &io::Error) -> io::Error {
 }
 
 fn open_file(path: &Path) -> io::Result<File> {
-    // Mode 0600 because key and user names are sensitive; the operator can relax it. `O_NONBLOCK`
-    // makes opening a FIFO without a reader fail instead of hang.
+    // Mode 0600 because key and user names are sensitive. `O_NONBLOCK` makes
+    // opening a FIFO without a reader fail instead of hang.
     let nonblocking = OFlags::NONBLOCK.bits().cast_signed();
     OpenOptions::new().create(true).append(true).mode(0o600).custom_flags(nonblocking).open(path)
 }

@@ -302,7 +302,7 @@ mod tests {
         assert_eq!(captured_bytes(), memory_budget::AUDIT.bytes() + 1 + CAPTURE_BYTES_MIN);
         let text = writer.render(&entry(request)).unwrap();
         assert!(text.contains(r#""key":"crown-jewels""#) && text.contains(r#""request_is_cut":true"#), "{text}");
-        assert!(!text.contains("sha256"), "a truncated value must not be hashed: {text}");
+        assert!(!text.contains("hmac"), "a truncated value must not be hashed: {text}");
         let hidden = put(&"k".repeat(5000), &backlog);
         assert!(writer.render(&entry(hidden)).is_some(), "a truncated key may match the filter");
         drop(partial);

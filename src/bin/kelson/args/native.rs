@@ -64,14 +64,11 @@ pub fn run(path: &[&'static Command], args: Vec<OsString>) -> ExitCode {
         Ok(matches) => matches,
         Err(reason) => return usage_error(path, &reason),
     };
-    let matches = match with_key_variables(command, matches).and_then(|matches| check_paths(&matches).map(|()| matches))
-    {
+    let matches = if uses_keys(command, &matches) { with_key_variables(matches) } else { Ok(matches) };
+    let matches = match matches.and_then(|matches| check_paths(&matches).map(|()| matches)) {
         Ok(matches) => matches,
         Err(reason) => return usage_error(path, &reason),
     };
-    if let Some(key_file) = matches.value("encryption-key-file") {
-        piped_keys::cache_if_pipe(Path::new(key_file));
-    }
     if let Some(run) = command.run {
         return super::report(super::block_on(run(matches)), "error");
     }
@@ -88,16 +85,32 @@ pub fn run(path: &[&'static Command], args: Vec<OsString>) -> ExitCode {
 
 /// Takes the keys from the server's variables if no key flag is given. A restore in a member's
 /// environment would otherwise write unencrypted data.
-fn with_key_variables(command: &Command, mut matches: Matches) -> Result<Matches, String> {
-    let accepts = |name: &str| command.flags.iter().any(|flag| flag.name == name);
-    // Such a command neither reads nor writes an encrypted file.
-    let is_plain_download = matches.try_is_on("in-clear") == Ok(true) && !accepts("from");
-    if KEY_FLAGS.iter().all(|name| accepts(name) && !matches.is_given(name)) && !is_plain_download {
-        for (name, value) in variables::encryption_flags(std::env::vars_os())? {
-            matches.insert(name, value);
+///
+/// # Errors
+/// Fails if a key flag or variable is empty or misspelt.
+pub fn with_key_variables(mut matches: Matches) -> Result<Matches, String> {
+    match KEY_FLAGS.iter().find(|name| matches.is_given(name)) {
+        Some(name) if KEY_FLAGS.iter().all(|name| matches.value(name).is_none_or(str::is_empty)) => {
+            return Err(format!("--{name} is empty: give it a value, or remove it"));
+        }
+        Some(_) => {}
+        None => {
+            for (name, value) in variables::encryption_flags(std::env::vars_os())? {
+                matches.insert(name, value);
+            }
         }
     }
+    if let Some(key_file) = matches.value("encryption-key-file") {
+        piped_keys::cache_if_pipe(Path::new(key_file));
+    }
     Ok(matches)
+}
+
+/// Returns true if `command` may read or write an encrypted file.
+fn uses_keys(command: &Command, matches: &Matches) -> bool {
+    let accepts = |name: &&str| command.flags.iter().any(|flag| flag.name == *name);
+    let is_plain_download = matches.try_is_on("in-clear") == Ok(true) && !["from", "data-dir"].iter().any(accepts);
+    KEY_FLAGS.iter().all(accepts) && !is_plain_download
 }
 
 fn check_paths(matches: &Matches) -> Result<(), String> {

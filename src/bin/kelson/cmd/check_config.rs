@@ -54,7 +54,7 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
         }
     };
     config.resolve_initial_cluster();
-    let report = check(&config).and_then(|()| {
+    let report = Server::dry_run(Config::clone(&config)).map_err(|error| error.to_string()).and_then(|()| {
         let now_seconds = Clock::system().unix_time().as_secs().cast_signed();
         for expiry in configured_certificates(&config) {
             warnings.extend(expiry.warning(now_seconds).map(|warning| format!("{warning}. {}", expiry.advice())));
@@ -107,10 +107,4 @@ fn format_settings(config: &Config, given: &BTreeSet<&str>) -> Result<String, St
     });
     let encryption = primary_key(config)?.map_or("off".to_owned(), |key| format!("on, with {}", escape::text(key)));
     Ok(format!("Defaults:\n{defaults}Given:\n{given}Encryption at rest is {encryption}.\n"))
-}
-
-fn check(config: &Config) -> Result<(), String> {
-    let mut errors = config.unsafe_settings().to_vec();
-    errors.extend(Server::dry_run(config.clone()).err().map(|error| error.to_string()));
-    if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) }
 }

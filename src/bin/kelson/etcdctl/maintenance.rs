@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use kelson::config::go_parse::go_duration;
 use kelson::internal::base::clock::Clock;
-use kelson::internal::storage::fs::RealDisk;
 use kelson::proto::etcdserverpb::alarm_request::AlarmAction;
 use kelson::proto::etcdserverpb::downgrade_request::DowngradeAction;
 use kelson::proto::etcdserverpb::{AlarmMember, AlarmRequest, DefragmentRequest, DowngradeRequest, MoveLeaderRequest};
@@ -13,8 +12,11 @@ use super::client::{self, Client, Settings};
 use super::endpoint::CLUSTER;
 use super::print::Output;
 use super::refresh::{self, Report, WATCH};
+use crate::args::native::with_key_variables;
 use crate::args::{Command, ExitError, Matches, exit, number, print, print_stderr, text};
 use crate::client::session::{ConnectOptions, Session, Source};
+use crate::common::{KEY_FILE, KMS};
+use crate::snapshot::plaintext;
 use crate::{etcdutl, snapshot};
 
 /// Time that `defrag --data-dir` waits for etcd to release its database, as in etcdutl.
@@ -130,6 +132,7 @@ pub const SNAPSHOT: Command = Command {
         usage: "<filename>",
         short: "Stores an etcd node backend snapshot to a given file",
         example: SNAPSHOT_EXAMPLES,
+        flags: &[KEY_FILE.hidden(), KMS.hidden(), plaintext::FLAG.hidden()],
         run: Some(|matches| Box::pin(save(matches))),
         ..Command::EMPTY
     }],
@@ -194,7 +197,11 @@ async fn save(matches: Matches) -> Result<(), ExitError> {
     let timeout = matches.is_given("command-timeout").then(|| matches.duration("command-timeout"));
     let source =
         Source::with_options(ConnectOptions::clone(&settings.access), endpoint, timeout).map_err(interrupted)?;
-    print(snapshot::save::save(&source, &RealDisk, &file).await.map_err(interrupted)?)
+    let matches =
+        if matches.is_on(plaintext::FLAG.name) { Ok(matches.clone()) } else { with_key_variables(matches.clone()) };
+    let matches = matches.map_err(ExitError::args)?;
+    let mode = snapshot::save::output_mode(&matches).map_err(ExitError::error)?;
+    print(snapshot::save::save(source, &mode, &file).await.map_err(interrupted)?)
 }
 
 async fn defrag(matches: Matches) -> Result<(), ExitError> {

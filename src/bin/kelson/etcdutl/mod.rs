@@ -15,12 +15,14 @@ use std::sync::Arc;
 
 use kelson::internal::storage::data_dir::is_vacant;
 use kelson::internal::storage::etcd_snapshot::SnapshotReader;
-use kelson::internal::storage::fs::RealDisk;
+use kelson::internal::storage::fs::encrypted::disk_for;
+use kelson::internal::storage::fs::{Disk, RealDisk};
 
+use crate::args::native::with_key_variables;
 use crate::args::{
     self, Command, ExitError, Flag, Matches, complete, duration, exit, int, print, print_stderr, switch, text, uint,
 };
-use crate::common::go_error_text;
+use crate::common::{encryption, go_error_text};
 use crate::snapshot::output::{self, Item};
 use crate::snapshot::{hashkv, restore, status};
 
@@ -158,7 +160,7 @@ pub fn status_items(matches: &Matches) -> Result<[Item; 5], ExitError> {
     status::reject_stale_db(&file).map_err(ExitError::error)?;
     require_exists(&file)?;
     check_format(matches)?;
-    status::items(&RealDisk, Path::new(&*file)).map_err(ExitError::error)
+    status::items(&*keyed_disk()?, Path::new(&*file)).map_err(ExitError::error)
 }
 
 async fn hash_kv(matches: Matches) -> Result<(), ExitError> {
@@ -168,8 +170,15 @@ async fn hash_kv(matches: Matches) -> Result<(), ExitError> {
     require_exists(&file)?;
     print_items(
         &matches,
-        &hashkv::items(Arc::new(RealDisk), Path::new(&*file), matches.int("rev")).map_err(ExitError::error)?,
+        &hashkv::items(keyed_disk()?, Path::new(&*file), matches.int("rev")).map_err(ExitError::error)?,
     )
+}
+
+/// Returns a disk that also reads the files that `etcdctl snapshot save` has encrypted with the key in
+/// the server's variables.
+fn keyed_disk() -> Result<Arc<dyn Disk>, ExitError> {
+    let keys = with_key_variables(Matches::from_values(Vec::new())).map_err(ExitError::args)?;
+    disk_for(&encryption(&keys)).map_err(ExitError::error)
 }
 
 fn require_exists(file: &str) -> Result<(), ExitError> {
@@ -222,7 +231,7 @@ async fn restore_snapshot(matches: Matches) -> Result<(), ExitError> {
     if !matches.is_given(restore::BUMP.name) && !kubernetes::has_written(Path::new(&file)) {
         values.push((restore::BUMP.name, "0".to_owned()));
     }
-    let mut restore_args = Matches::from_values(values);
+    let mut restore_args = with_key_variables(Matches::from_values(values)).map_err(ExitError::args)?;
     restore_args.args.push(file.clone().into());
     match restore::run(&restore_args) {
         // etcdutl prints nothing to stdout.

@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use kelson::config::Encryption;
 use kelson::internal::offline::export::{ExportSummary, export};
 use kelson::restore::Source;
 use parking_lot::Mutex;
@@ -32,15 +33,15 @@ pub const COMMAND: Command = Command {
 stopped kelson member. Use it to migrate back to etcd.
 
 All keys, leases, alarms, users and roles are exported. The previous membership, auth tokens (users
-log in again) and remaining lease times (TTLs restart) are not. The output is unencrypted even if the
-source is encrypted, because etcd cannot read encrypted files.
+log in again) and remaining lease times (TTLs restart) are not. etcd cannot read encrypted files, so an
+export with encryption keys needs --in-clear.
 
 As in a restore, the revision is bumped and marked as compacted. A target of kelson migrate --to
 needs --bump-revision 0.
 
 The directory belongs to a new cluster with one member, or with the members of --initial-cluster.
-Export the same SOURCE once per member, with that member's --name. Start etcd with the same --name
-and --initial-* flags as given here.",
+For several, export the same snapshot file once per member, with that member's --name. Start etcd
+with the same --name and --initial-* flags as given here.",
     example: "  kelson export etcd-data-dir /var/lib/kelson --data-dir /var/lib/etcd
   etcd --data-dir /var/lib/etcd",
     flags: FLAGS,
@@ -71,6 +72,7 @@ pub const FLAGS: &[Flag] = &[
     MARK,
     KEY_FILE,
     KMS,
+    switch("in-clear", "Accept that the directory is unencrypted, although the source is encrypted."),
 ];
 
 /// Runs the command.
@@ -79,6 +81,15 @@ pub fn run(matches: &Matches) -> Result<String, CommandError> {
     let skip_hash_check = matches.try_is_on("skip-hash-check").map_err(CommandError::Usage)?;
     let from = Source { file, skip_hash_check, bump_revision: parse_bump(matches).map_err(CommandError::Usage)? };
     let config = super::restore::config(matches).map_err(CommandError::Usage)?;
+    if config.encryption != Encryption::default() && !matches.try_is_on("in-clear").map_err(CommandError::Usage)? {
+        return Err(CommandError::usage("etcd's data directory cannot be encrypted: pass --in-clear to accept that"));
+    }
+    if from.file.is_dir() && config.initial_cluster.len() > 1 {
+        return Err(CommandError::usage(
+            "the directories of stopped members can hold different states, so an export for several members needs a \
+             snapshot file: save one with kelson snapshot save, or export one member and add the others to it",
+        ));
+    }
     let progress = Mutex::new(Progress::new());
     progress.lock().set_message(&format!("reading {}", from.file.display()));
     let on_progress = Arc::new(move |bytes, total| progress.lock().update(bytes, total));
@@ -88,9 +99,5 @@ pub fn run(matches: &Matches) -> Result<String, CommandError> {
     let bump = describe_bump(revision.saturating_sub_unsigned(bump_revision), bump_revision);
     let counts = [plural(keys, "key"), plural(leases, "lease"), plural(users, "user")].join(", ");
     let dir = data_dir.display();
-    let warning = match from.file.is_dir() && config.initial_cluster.len() > 1 {
-        true => "warning: export every member from this same directory; another member's may hold another state\n",
-        false => "",
-    };
-    Ok(format!("Exported into {dir} for etcd: revision {revision}, {counts}\n{bump}{warning}"))
+    Ok(format!("Exported into {dir} for etcd: revision {revision}, {counts}\n{bump}"))
 }

@@ -2,7 +2,6 @@
 //! `Maintenance.Snapshot`.
 
 use kelson::config::Encryption;
-use kelson::internal::storage::fs::Disk;
 
 use super::plaintext::{self, OutputMode};
 use super::staged_file::StagedFile;
@@ -24,7 +23,7 @@ such as ETCDCTL_CACERT.
 
 The command first does a linearizable read, so the snapshot holds every acknowledged write. That
 fails on a learner and on a member without a quorum. `kelson ctl snapshot save` and `etcdctl
-snapshot save` skip the read, and save whatever the member has, without encryption.
+snapshot save` skip the read, and save whatever the member has.
 
 With --encryption-key-file or --encryption-kms the file is encrypted. etcd's tools need an
 unencrypted file; to save one from a member that encrypts its data, pass --in-clear.",
@@ -54,30 +53,30 @@ pub fn run(matches: &Matches) -> Result<String, CommandError> {
         Source::new(matches, matches.value("endpoints").unwrap_or(ENDPOINT_DEFAULT)).map_err(CommandError::Usage)?;
     // The snapshot of a member that is cut off must not replace a newer file.
     source.is_linearizable = true;
-    let mode = OutputMode::new(matches)?;
-    match mode {
-        OutputMode::Unspecified => source.unless_encrypted = true,
-        // This command decrypts nothing, so an operator who passes keys expects encrypted output.
-        OutputMode::Plaintext if encryption(matches) != Encryption::default() => {
-            return Err(CommandError::Usage("--in-clear and encryption keys are mutually exclusive".to_owned()));
-        }
-        OutputMode::Plaintext | OutputMode::Encrypted(_) => {}
-    }
+    let mode = output_mode(matches)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| CommandError::Failed(format!("cannot start the runtime: {error}")))?;
-    let summary = runtime.block_on(save(&source, &*mode.disk(), file)).map_err(CommandError::Failed)?;
-    Ok(summary + mode.notice())
+    runtime.block_on(save(source, &mode, file)).map_err(CommandError::Failed)
 }
 
-/// Downloads a snapshot and atomically creates `file`. Returns the message to print. `disk` must be
-/// backed by the local file system.
-pub async fn save(source: &Source, disk: &dyn Disk, file: &str) -> Result<String, String> {
+/// Reads `--in-clear` and the key flags. Blocks while loading the keys.
+pub fn output_mode(matches: &Matches) -> Result<OutputMode, CommandError> {
+    match OutputMode::new(matches)? {
+        // A save decrypts nothing, so an operator who passes keys expects encrypted output.
+        OutputMode::Plaintext if encryption(matches) != Encryption::default() => {
+            Err(CommandError::usage("--in-clear and encryption keys are mutually exclusive"))
+        }
+        mode => Ok(mode),
+    }
+}
+
+/// Downloads a snapshot and atomically creates `file`. Returns the message to print.
+pub async fn save(mut source: Source, mode: &OutputMode, file: &str) -> Result<String, String> {
+    source.unless_encrypted = matches!(mode, OutputMode::Unspecified);
     let staged = StagedFile::new(file)?;
-    let version = source.save(disk, &staged.path()).await?;
+    let version = source.save(&*mode.disk(), &staged.path()).await?;
     staged.commit()?;
     // etcd reports the version only since 3.6.
-    if version.is_empty() {
-        return Ok(format!("Snapshot saved at {file}\n"));
-    }
-    Ok(format!("Snapshot saved at {file}\nServer version {version}\n"))
+    let version = if version.is_empty() { version } else { format!("Server version {version}\n") };
+    Ok(format!("Snapshot saved at {file}\n{version}{}", mode.notice()))
 }

@@ -107,6 +107,7 @@ pub struct Peer {
     /// True if the peer rejected the last snapshot for lack of disk space.
     pub is_out_of_space: AtomicBool,
     is_disk_hung: AtomicBool,
+    is_encrypted: AtomicBool,
     /// Transfers that have broken off since the peer last caught up.
     broken_transfers: AtomicU64,
     /// See [`Peers::watch_new_peers`].
@@ -156,6 +157,7 @@ impl Peer {
             lineage: Mutex::new(None),
             is_out_of_space: AtomicBool::new(false),
             is_disk_hung: AtomicBool::new(false),
+            is_encrypted: AtomicBool::new(false),
             broken_transfers: AtomicU64::new(0),
             peer_added: peers.peer_added.clone(),
         }
@@ -250,6 +252,7 @@ impl Peer {
         let origin = Origin::from_wire(&response.origin);
         let has_changed = std::mem::replace(&mut *self.origin.lock(), origin) != origin;
         self.record_lineage(response.lineage.clone());
+        self.is_encrypted.store(response.is_encrypted, Ordering::Release);
         if !self.has_other_origin() && !self.has_other_history() {
             self.acks.merge(&response.acknowledgements);
             if response.has_caller_served && self.identity.lineage.borrow().as_ref().is_some_and(|own| own.is_new) {
@@ -293,6 +296,11 @@ impl Peer {
     pub(in crate::raft) fn needs_handshake(&self) -> bool {
         let is_pending = self.lineage.lock().as_ref().is_some_and(|theirs| theirs.id == 0);
         is_pending && self.identity.history_id() != 0
+    }
+
+    /// Returns true if the peer encrypts its data, as of the last handshake.
+    pub fn is_encrypted(&self) -> bool {
+        self.is_encrypted.load(Ordering::Acquire)
     }
 
     /// Returns the peer's origin, as of the last handshake.

@@ -20,7 +20,7 @@ use super::{Db, FANOUT, Quarantine, SledBackend, SledConfig, catch_panic, check_
 use crate::base::{member_scope, os};
 use crate::storage::backend::{Backend, Error, RESERVED};
 use crate::storage::encryption::{Cipher, DataKey};
-use crate::storage::fs::{RealLock, is_transient, reject_pipe};
+use crate::storage::fs::{Disk, RealDisk, RealLock, is_transient, reject_pipe};
 
 /// The open timeout is extended if the process read at least this much during it. The threshold is
 /// above zero because polling `/proc` also counts as reading.
@@ -258,7 +258,8 @@ impl SledBackend {
         let file = fs::File::create(&unfinished).map_err(io_error("create", &unfinished))?;
         let creation_lock = RealLock { file };
         creation_lock.file.lock().map_err(io_error("lock", &unfinished))?;
-        fs::create_dir_all(&sled_dir).map_err(io_error("create", &sled_dir))?;
+        // sled creates its files with the default permissions, so their directory must be private.
+        RealDisk.create_dir_all(&sled_dir).map_err(io_error("create", &sled_dir))?;
         let key = config.cipher.as_ref().and_then(Cipher::current);
         let mut backend = Self::new(config, generation, key)?;
         sync_tree(&sled_dir)?;

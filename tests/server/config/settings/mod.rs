@@ -1,5 +1,6 @@
 //! A setting is honoured or rejected: misspelt names, stray characters, and `check-config`'s output.
 
+mod certificates;
 mod values;
 mod verdicts;
 
@@ -63,6 +64,11 @@ fn mistaken_variables_are_rejected_with_the_cause() {
         ("KELSON_BACKUP_DIR=s3://b", "pass a URL with --backup-url"),
         ("KELSON_BACKUP_DIR=--self-heal", "takes --self-heal for it"),
         ("KELSON_BACKUP_PATH=b", "backups would be off"),
+        ("ETCD_BACKUP_DIR=b", "use KELSON_BACKUP_DIR"),
+        ("ETCD_EXPERIMENTAL_ENCRYPTION_KEY_FILE=keys", "use KELSON_ENCRYPTION_KEY_FILE"),
+        ("KELSON_BACKUP_INTERVAL=1h", "--backup-dir or --backup-url is not set"),
+        ("KELSON_AUDIT_LOG_FILTER=writes", "--audit-log is not set"),
+        ("KELSON_ENCRYPTION_COMPRESS=true", "encryption would be off"),
         ("ETCD_AUDIT_LOG_PATH=a", "use KELSON_AUDIT_LOG"),
         ("ETCD_SELF_HEAL=true", "use KELSON_SELF_HEAL"),
         ("KELSON_CLIENT_CERT_AUTH=true", "use ETCD_CLIENT_CERT_AUTH"),
@@ -92,8 +98,6 @@ fn harmless_variables_and_existing_directories_are_accepted() {
     for (variables, warning) in [
         ("ETCD_VERSION=3 ETCD_BACKUP_SCHEDULE=daily ETCD_BACKUP_ID=1 ETCD_SHARE=1 BACKUP_DIR=b", "unrecognized"),
         ("ETCD_SELF_HEAL=false KELSON_BACKUP_RETENTION=7d", "did you mean KELSON_SELF_HEAL?"),
-        ("KELSON_BACKUP_INTERVAL=1h", "--backup-dir or --backup-url is not set"),
-        ("KELSON_AUDIT_LOG_FILTER=writes", "--audit-log is not set"),
         ("ETCD_BACKUP_DIR=a ETCD_KELSON_BACKUP_DIR=b", "unrecognized"),
         ("ETCD_DATA_DIR=d\r", "carriage return"),
     ] {
@@ -109,7 +113,7 @@ fn a_configuration_file_never_drops_a_protection() {
         "encryption_key_file: keys",
         "encryption: {key-file: keys}",
         "kelson: {backup-dir: b}",
-        "peer-transport-security: {audit-log: a}",
+        "socket-options: {audit-log: a}",
         "self-healing: true",
         "experimental-self-heal: maybe",
     ] {
@@ -128,7 +132,8 @@ fn a_configuration_file_never_drops_a_protection() {
         "set encryption-key-file in the",
     );
     shell.assert_rejects("ETCD_CONFIG_FILE=f check-config --backup-dir=b", "set backup-dir in the file");
-    shell.run("KELSON_SELF_HEAL=true ETCD_NAME=a check-config --config-file=f").unwrap();
+    shell.assert_rejects("KELSON_SELF_HEAL=true check-config --config-file=f", "set self-heal in the file");
+    shell.run("KELSON_SELF_HEAL=false ETCD_NAME=a check-config --config-file=f").unwrap();
 }
 
 #[test]
@@ -157,6 +162,8 @@ fn offline_commands_use_the_servers_key_variables() {
     shell.write("s.db", fs::read(format!("{FIXTURES}/etcd-3.7.3.snapshot")).unwrap());
     let restore = "snapshot restore s.db --data-dir=d";
     shell.assert_rejects(&format!("ETCD_ENCRYPTION_KEY_FILE=keys {restore}"), "use KELSON_ENCRYPTION_KEY_FILE");
+    shell.assert_rejects(&format!("KELSON_ENCRYPTION_KEY_FILE= {restore}"), "is empty");
+    shell.assert_rejects(&format!("{restore} --encryption-key-file="), "is empty");
     shell.assert_rejects(&format!("{restore}\r"), "carriage return");
     shell.assert_rejects("ETCDCTL_CACERT=ca\r snapshot save out.db --endpoints=unixs://socket", "carriage return");
     shell.assert_rejects("snapshot status s.db\r", "carriage return");

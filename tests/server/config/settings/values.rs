@@ -1,42 +1,53 @@
-//! Sizes, missing units, zeros, and settings that a repeat or a second document hides.
+//! Sizes, missing units, zeros, and settings that are empty or hidden.
 
 use std::ffi::OsString;
 use std::time::Duration;
 
 use kelson::Config;
 use kelson::config::{DiskReserve, Parsed};
+use test_support::member::Member;
 
 use super::Shell;
+use crate::helpers::KELSON;
 
-/// Parses the arguments and variables, and checks that a start would log every unsafe setting.
-fn parse(args: &[String], env: &[(OsString, OsString)]) -> Config {
-    let parsed = Config::from_args(args.iter().map(OsString::from), env.to_vec()).unwrap();
-    let Parsed::Run { config, warnings, .. } = parsed else { panic!("{args:?} starts no member") };
-    assert!(config.unsafe_settings().iter().all(|warning| warnings.contains(warning)), "{warnings:?}");
-    *config
+fn parse(args: &[String], env: &[(OsString, OsString)]) -> Result<Config, String> {
+    match Config::from_args(args.iter().map(OsString::from), env.to_vec()).map_err(|error| error.to_string())? {
+        Parsed::Run { config, .. } => Ok(*config),
+        _ => panic!("{args:?} starts no member"),
+    }
 }
 
-fn from_file(content: &str) -> Config {
+fn from_file(content: &str) -> Result<Config, String> {
     let shell = Shell::new();
     shell.write("f", content);
     parse(&[format!("--config-file={}/f", shell.0.path().display())], &[])
 }
 
-/// Gives one setting as a flag, as a variable and in a file.
-fn from_each_source(name: &str, value: &str) -> [Config; 3] {
+/// Gives one setting as a flag, as a variable and in a file. The audit log is on.
+fn from_each_source(name: &str, value: &str) -> [Result<Config, String>; 3] {
     let variable = format!("KELSON_{}", name.to_uppercase().replace('-', "_"));
+    let audit = "--audit-log=-".to_owned();
     [
-        parse(&[format!("--{name}={value}")], &[]),
-        parse(&[], &[(variable.into(), value.into())]),
-        from_file(&format!("{name}: {value}")),
+        parse(&[audit.clone(), format!("--{name}={value}")], &[]),
+        parse(&[audit], &[(variable.into(), value.into())]),
+        from_file(&format!("audit-log: '-'\n{name}: {value}")),
     ]
+}
+
+#[track_caller]
+fn assert_rejected(result: Result<Config, String>, part: &str) {
+    let error = result.expect_err(part);
+    assert!(error.contains(part), "{error}");
 }
 
 #[test]
 fn every_size_accepts_units() {
     for (text, bytes) in [("2Gi", 2_u64 << 30), ("2G", 2_000_000_000), ("1.5GiB", 3 << 29), ("500 mb", 500_000_000)] {
         let check = |name, is_right: &dyn Fn(&Config) -> bool| {
-            assert!(from_each_source(name, text).iter().all(is_right), "{name} {text}");
+            assert!(
+                from_each_source(name, text).iter().all(|config| is_right(config.as_ref().unwrap())),
+                "{name} {text}"
+            );
         };
         check("memory-limit", &|config| config.memory_limit_bytes == bytes);
         check("hot-bytes", &|config| config.hot_bytes == bytes);
@@ -51,154 +62,130 @@ fn every_size_accepts_units() {
 }
 
 #[test]
-fn retention_without_a_unit_or_of_zero_keeps_all_backups() {
-    let bare = ["30", "604800", "2592000000"].map(|number| from_file(&format!("backup-retention: {number}")));
-    for config in bare.into_iter().chain(from_each_source("backup-retention", "0")) {
-        assert!(config.backup.retention > Duration::from_hours(100 * 365 * 24));
-        assert_eq!(config.unsafe_settings().len(), 1);
-    }
-    Shell::new().assert_rejects("check-config --backup-dir=b --backup-retention=0s", "keeps all backups");
-}
-
-#[test]
-fn duration_given_as_a_list_or_a_block_fails_the_check() {
-    for value in ["{days: 30}", "[30d]", "\n  days: 30"] {
-        let config = from_file(&format!("backup-retention: {value}\nbackup-interval: {value}"));
-        assert!(config.backup.retention >= Duration::from_hours(30 * 24), "{value}");
-        assert_eq!(config.backup.interval, Config::default().backup.interval);
-        assert_eq!(config.unsafe_settings().len(), 2, "{value}");
-    }
-}
-
-#[test]
-fn other_implausible_values_take_the_default() {
-    let default = Config::default();
-    let config = from_file("backup-interval: 3600\nbackup-log-interval: 5\nreplace-dead-after: 300");
-    assert_eq!(config.backup, default.backup);
-    assert_eq!(config.autopilot().replace_dead_after, default.autopilot().replace_dead_after);
-    assert_eq!(config.unsafe_settings().len(), 3);
-    for (name, value) in [
-        ("memory-limit", "2048"),
-        ("disk-reserve-bytes", "512"),
-        ("audit-log-filter", "method=Delete"),
-        ("audit-log-filter", "user="),
+fn values_that_would_delete_data_or_defeat_a_protection_are_rejected() {
+    for (setting, part) in [
+        ("backup-retention: 30", "add a unit"),
+        ("backup-retention: 2592000000", "add a unit"),
+        ("backup-retention: 0", "would delete every earlier restore point"),
+        ("backup-retention: {days: 30}", "expected one duration"),
+        ("backup-interval: [30d]", "expected one duration"),
+        ("backup-interval: 3600", "add a unit"),
+        ("backup-log-interval: 5", "add a unit"),
+        ("replace-dead-after: 300", "add a unit"),
     ] {
-        for config in from_each_source(name, value) {
-            assert_eq!((config.memory_limit_bytes, config.disk_reserve), (0, DiskReserve::Usual));
-            assert_eq!(config.audit_log, default.audit_log);
-            assert_eq!(config.unsafe_settings().len(), 1, "{name}");
-        }
+        assert_rejected(from_file(&format!("backup-dir: b\n{setting}")), part);
     }
-    assert_eq!(from_file("audit-log: a\naudit-log-maxsize: 0").audit_log.files, 0);
-    assert_eq!(from_file("audit-log: a\naudit-log-maxsize: 104857600").unsafe_settings().len(), 1);
+    for (name, value, part) in [
+        ("memory-limit", "2048", "add a unit"),
+        ("disk-reserve-bytes", "512", "add a unit"),
+        ("audit-log-filter", "method=Delete", "no request matches"),
+        ("audit-log-filter", "user=", "no request matches"),
+        ("audit-log-maxsize", "0", "does not turn rotation off"),
+        ("audit-log-maxsize", "104857600", "add a unit"),
+        ("backup-dir", "~/b", "only a shell expands"),
+    ] {
+        from_each_source(name, value).into_iter().for_each(|result| assert_rejected(result, part));
+    }
+}
+
+#[tokio::test]
+async fn embedded_member_rejects_a_retention_of_zero() {
+    let mut config = Config::for_test();
+    config.backup.retention = Duration::ZERO;
+    let error = kelson::Server::start(config).await.err().expect("the start fails");
+    assert!(error.to_string().contains("--backup-retention is 0"), "{error}");
 }
 
 #[test]
 fn deliberate_values_keep_their_meaning() {
     let config = from_file(
-        "backup-retention: 2s\nbackup-interval: 5e9\nbackup-log-interval: 1ms\nreplace-dead-after: 0\n\
-         memory-limit: 1MiB\ndisk-reserve-bytes: -1\naudit-log-filter: method=KV/Put,method=Health,method=Campaign",
+        "backup-dir: b\nbackup-retention: 2s\nbackup-interval: 5e9\nbackup-log-interval: 1ms\nreplace-dead-after: 0\n\
+         memory-limit: 1MiB\ndisk-reserve-bytes: -1\naudit-log: a\n\
+         audit-log-filter: method=KV/Put,method=Health,method=Campaign",
     );
-    assert!(config.unsafe_settings().is_empty(), "{:?}", config.unsafe_settings());
-    assert_eq!(config.backup.interval, Duration::from_secs(5));
+    assert_eq!(config.unwrap().backup.interval, Duration::from_secs(5));
 }
 
 #[test]
-fn misplaced_backup_directory_is_reported() {
+fn backup_directory_inside_the_data_directory_is_rejected() {
     let shell = Shell::new();
-    shell.assert_rejects("check-config --backup-dir=~/b", "only a shell expands");
-    // Scripts read the settings of a member that starts anyway.
-    shell.assert_rejects("check-config --print --backup-dir=~/b", "--data-dir=default.etcd\n");
     for (dir, is_inside) in [("./d/b", true), ("d/../b", false), ("db", false)] {
-        let output = shell.run(&format!("check-config --data-dir=d --backup-dir={dir}")).unwrap();
-        assert_eq!(output.contains("inside the data directory"), is_inside, "{dir}");
+        let output = shell.run(&format!("check-config --data-dir=d --backup-dir={dir}"));
+        assert_eq!(output.is_err_and(|error| error.contains("inside the data directory")), is_inside, "{dir}");
     }
 }
 
-#[test]
-fn hidden_key_encrypts_and_fails_the_check() {
+#[tokio::test]
+async fn member_does_not_start_with_a_new_backup_directory_that_is_unusable() {
     let shell = Shell::new();
-    let keys = shell.0.path().join("keys");
-    let line = format!("encryption-key-file: {}", keys.display());
-    for config in [
-        from_file(&format!("name: a\n---\n{line}")),
-        from_file(&format!("{line}\nencryption-key-file:")),
-        parse(&[format!("--encryption-key-file={}", keys.display()), "--encryption-key-file=".into()], &[]),
+    let mut member = Member::new(KELSON, shell.0.path(), "m").started().await;
+    member.stop().await;
+    let flag = format!("--backup-dir={}/keys/b", shell.0.path().display());
+    let error = member.with_flags(&[flag]).start_failure().await;
+    assert!(error.contains("--backup-dir") && error.contains("not a directory"), "{error}");
+}
+
+#[test]
+fn hidden_settings_are_rejected() {
+    for (content, part) in [
+        ("name: a\n---\nencryption-key-file: keys", "second document"),
+        ("name: a\n---\nencryption-key-file: [", "invalid YAML"),
+        ("encryption-key-file: keys\nencryption-key-file:", "encryption would be off"),
+        ("Audit-Log: a\naudit-log: ''", "the audit log would be off"),
+        ("self-heal: true\n<<: {self-heal: null}", "self-healing would be off"),
+        ("kelson: {leader-priority: 2}", "set it once, at the top level"),
     ] {
-        assert_eq!(config.encryption.key_file.as_ref(), Some(&keys));
-        assert_eq!(config.unsafe_settings().len(), 1);
+        assert_rejected(from_file(content), part);
     }
+    let repeated = ["--encryption-key-file=keys".to_owned(), "--encryption-key-file=".to_owned()];
+    assert_rejected(parse(&repeated, &[]), "encryption would be off");
+    from_file("backup-dir:\nbackup-dir: b").unwrap();
 }
 
 #[test]
-fn other_hidden_protections_stay_off_and_fail_the_check() {
-    let shell = Shell::new();
-    for content in [
-        "name: a\n---\nencryption-key-file: missing",
-        "{}\n---\nbackup-dir: b",
-        "Audit-Log: a\naudit-log: ''",
-        "self-heal: true\n<<: {self-heal: null}",
-    ] {
-        assert_eq!(from_file(content).unsafe_settings().len(), 1);
-        shell.write("f", content);
-        shell.assert_rejects("check-config --config-file=f", "which leaves");
-    }
-    assert_eq!(parse(&[], &[("ETCD_BACKUP_DIR".into(), "b".into())]).backup.dir, None);
-    shell.assert_rejects("ETCD_BACKUP_DIRECTORY=b check-config", "leaves backups off");
-    assert!(shell.run("check-config --backup-dir=").unwrap().contains("leaves backups off"));
-}
-
-#[test]
-fn hidden_retention_deletes_nothing() {
-    let config = from_file("backup-dir: b\n---\nbackup-retention: 90d\naudit-log-maxbackup: 0\nleader-priority: 2");
-    assert!(config.backup.retention >= Duration::from_hours(90 * 24));
-    assert_eq!(config.audit_log.files, 0);
-    assert_eq!(config.unsafe_settings().len(), 3);
-    assert_eq!(from_file("name: a\nbackup-dir:\nbackup-dir: b\n---\nname: [").name, "a");
-}
-
-#[test]
-fn misspelt_or_replaced_retention_deletes_nothing() {
+fn misspelt_or_replaced_retention_is_rejected() {
     let shell = Shell::new();
     shell.write("f", "backup-dir: b");
     let file = format!("--config-file={}/f", shell.0.path().display());
     let with_variable = |flag: &str, name: &str| parse(&[flag.to_owned()], &[(name.into(), "90d".into())]);
-    for config in [
+    for result in [
         from_file("backup-dir: b\nbackup-retension: 90d"),
         from_file("backup-dir: b\nbackup_retention_days: 90"),
+        from_file("audit-log: a\naudit-log-maxbackups: 50"),
         with_variable("--backup-dir=b", "KELSON_BACKUP_RETENSION"),
         with_variable("--backup-dir=b", "ETCD_BACKUP_RETENTION"),
         with_variable(&file, "KELSON_BACKUP_RETENTION"),
         parse(&[file.clone(), "--backup-retention=90d".into()], &[]),
     ] {
-        assert!(config.backup.retention >= Duration::from_hours(90 * 24));
-        assert_eq!(config.unsafe_settings().len(), 1);
+        assert_rejected(result, "would delete old files");
     }
-    assert_eq!(from_file("audit-log: a\naudit-log-maxbackups: 50").audit_log.files, 0);
-    for config in [
+    for result in [
         from_file("backup-retension: 90d"),
         from_file("backup-dir: b\nbackup-retention: 7d\nbackup-retension: 90d"),
         with_variable("--backup-dir=b", "ETCD_BACKUP_RETENTION_DAYS"),
     ] {
-        assert_eq!(config.backup.retention, Config::default().backup.retention);
-        assert!(config.unsafe_settings().is_empty());
+        assert_eq!(result.unwrap().backup.retention, Config::default().backup.retention);
     }
 }
 
 #[test]
-fn empty_switch_warns_from_each_source() {
+fn empty_switch_is_rejected_from_each_source() {
     let shell = Shell::new();
     shell.write("null", "encryption-key-file:");
-    shell.write("empty", "encryption-key-file: ''");
+    shell.write("empty", "backup-url: ''");
+    shell.write("other", "name: a");
     for line in [
         "check-config --encryption-key-file=",
+        "check-config --audit-log=",
         "KELSON_ENCRYPTION_KEY_FILE= check-config",
+        "ETCD_KELSON_ENCRYPTION_KEY_FILE= check-config",
+        "KELSON_BACKUP_DIR= check-config --config-file=other",
         "check-config --config-file=null",
         "check-config --config-file=empty",
     ] {
-        assert!(shell.run(line).unwrap().contains("is empty, which leaves encryption off"), "{line}");
+        shell.assert_rejects(line, "is empty, so");
     }
-    assert!(!shell.run("KELSON_ENCRYPTION_KMS= check-config --encryption-key-file=keys").unwrap().contains("empty"));
+    shell.run("KELSON_ENCRYPTION_KMS= KELSON_SELF_HEAL= check-config --encryption-key-file=keys").unwrap();
 }
 
 #[test]

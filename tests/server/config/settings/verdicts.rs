@@ -40,7 +40,7 @@ async fn check_config_fails_where_a_start_does() {
         std::os::unix::fs::symlink("missing/target", link).unwrap();
     }
     let cases = [
-        ("--data-dir=blocked --peer-auto-tls", "blocked/fixtures/peer"),
+        ("--data-dir=blocked --peer-auto-tls --listen-peer-urls=https://127.0.0.1:0", "blocked/fixtures/peer"),
         ("--data-dir=unmounted", "unmounted/member"),
         ("--data-dir=no-log", "no-log/member/log"),
         ("--data-dir=no-snap", "no-snap/member/snap"),
@@ -54,6 +54,7 @@ async fn check_config_fails_where_a_start_does() {
         ("--audit-log=dangling", "--audit-log"),
         ("--audit-log=loop", "--audit-log"),
         ("--data-dir=new --audit-log=new", "--audit-log"),
+        ("--backup-dir=keys/b", "not a directory"),
         ("--backup-url=bucket/prod", "not a valid URL"),
         ("--backup-url=gcs://b", "gcs://b"),
         ("--backup-url=s3://b", "AWS_SECRET_ACCESS_KEY"),
@@ -63,7 +64,7 @@ async fn check_config_fails_where_a_start_does() {
         ("--data-dir=encrypted --encryption-key-file=other", "is encrypted with key"),
         ("--data-dir=plain --wal-dir=elsewhere", "--wal-dir"),
         ("--initial-cluster-state=existing", "names no other member"),
-        ("--auto-tls --peer-cert-file=none.crt --peer-key-file=none.key", "none.crt"),
+        ("--listen-peer-urls=https://127.0.0.1:0 --peer-cert-file=none.crt --peer-key-file=none.key", "none.crt"),
         ("--listen-metrics-urls=unix:///dev/null/socket", "listen on"),
         ("--discovery-token=t --discovery-endpoints=https://127.0.0.1:1 --discovery-cacert=none.crt", "none.crt"),
     ];
@@ -84,7 +85,7 @@ async fn check_config_fails_where_a_start_does() {
     shell.run("check-config --data-dir=encrypted --encryption-key-file=keys").unwrap();
     let peers = "--initial-cluster=default=http://localhost:2380,b=http://127.0.0.1:1";
     shell.run(&format!("check-config --data-dir=bad-state {peers}")).unwrap();
-    shell.run("check-config --auto-tls --audit-log=default.etcd/audit --backup-dir=b").unwrap();
+    shell.run("check-config --peer-auto-tls --listen-peer-urls=https://127.0.0.1:1 --audit-log=default.etcd/audit --backup-dir=b").unwrap();
     assert!(!root.join("default.etcd").exists() && !root.join("b").exists());
 }
 

@@ -1,6 +1,7 @@
 //! End-to-end tests of encryption at rest: no plaintext on disk, wrong, missing and rotated keys,
 //! and KMS outages.
 
+mod cluster;
 mod kms;
 mod pipes;
 pub mod repair;

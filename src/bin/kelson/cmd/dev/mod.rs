@@ -118,9 +118,6 @@ pub fn run(mut args: Vec<OsString>) -> ExitCode {
     if let Err(error) = init_log(&config.log) {
         return native::failure(&error.to_string());
     }
-    for warning in config.unsafe_settings() {
-        tracing::warn!("{warning}");
-    }
     block_on(async {
         let (signal, parent_exit) = (signals::shutdown_requested(), parent_watch::exited());
         let shutdown_signal = async {
@@ -129,7 +126,7 @@ pub fn run(mut args: Vec<OsString>) -> ExitCode {
                 () = parent_exit => "the parent process exited",
             }
         };
-        serve(config, size, is_demo, chaos.as_ref(), given.contains("cors"), shutdown_signal).await
+        serve(config, size, is_demo, chaos.as_ref(), shutdown_signal).await
     })
 }
 
@@ -153,18 +150,12 @@ async fn serve(
     size: usize,
     is_demo: bool,
     chaos: Option<&Schedule>,
-    has_cors_flag: bool,
     shutdown_signal: impl Future<Output = &'static str>,
 ) -> Result<(), String> {
     tokio::pin!(shutdown_signal);
     let listening = ControlServer::listen().await.and_then(|control| Ok((control.url()?, control)));
     let (url, control) = listening.map_err(|error| format!("cannot bind the control port: {error}"))?;
     config.control_url = Some(url.clone());
-    if !has_cors_flag {
-        // With the server's default, any site open in the developer's browser could read and write
-        // keys.
-        config.cors = vec![url.clone()];
-    }
     let data_dir = config.data_dir.clone();
     let builder = Cluster::builder().seed(chaos.map_or(0, |chaos| chaos.seed)).config(|template| *template = config);
     let builder = match data_dir {
