@@ -18,6 +18,7 @@ pub mod websocket;
 pub use errors::text_error;
 
 use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 
@@ -31,7 +32,6 @@ use tonic::Status;
 use tonic::body::Body;
 
 use crate::api::grpc;
-use crate::api::grpc::concurrency::ConnectionHandle;
 use crate::api::grpc::limits::request_budget::{self, RequestBudget, Reservation};
 use crate::base::blocking::Pool;
 use json::Method;
@@ -162,8 +162,8 @@ fn grpc_request(method: &Method, parts: &Parts) -> Request<()> {
     *call.version_mut() = Version::HTTP_2;
     *call.uri_mut() = http::Uri::from_static(method.path);
     *call.headers_mut() = metadata(&parts.headers);
-    if let Some(caller) = parts.extensions.get::<ConnectionHandle>() {
-        call.extensions_mut().insert(caller.clone());
+    if let Some(&remote_addr) = parts.extensions.get::<SocketAddr>() {
+        call.extensions_mut().insert(remote_addr);
     }
     call
 }

@@ -4,6 +4,7 @@
 //! sent in fragments instead of being buffered.
 
 use std::future::poll_fn;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -33,7 +34,6 @@ use tokio_util::io::InspectReader;
 use tonic::body::Body;
 
 use super::{Gateway, wait_rejected};
-use crate::api::grpc::concurrency::ConnectionHandle;
 use crate::api::grpc::limits::request_budget::{LARGE_REQUEST_BYTES, RequestBudget, Reservation};
 
 /// Maximum size of a client message.
@@ -118,8 +118,8 @@ pub fn accept(gateway: Arc<Gateway>, mut parts: Parts) -> Response<Body> {
     *request.uri_mut() = parts.uri;
     *request.headers_mut() =
         authorization(&parts.headers).map(|token| (header::AUTHORIZATION, token)).into_iter().collect();
-    if let Some(caller) = parts.extensions.remove::<ConnectionHandle>() {
-        request.extensions_mut().insert(caller);
+    if let Some(remote_addr) = parts.extensions.remove::<SocketAddr>() {
+        request.extensions_mut().insert(remote_addr);
     }
     *slot.0.lock() = Some(Box::pin(async move {
         match upgrade.await {

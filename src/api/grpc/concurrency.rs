@@ -5,15 +5,12 @@
 //! owns the lock once no key with a lower create revision is left under that prefix. The queue is
 //! built on [`Kv`] and [`Lease`], as it would be in a client library.
 
-use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::net::SocketAddr;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use parking_lot::Mutex;
 use pb::compare::{CompareTarget, TargetUnion};
 use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op::Request as Op;
@@ -35,52 +32,15 @@ use crate::watch::{Hub, StreamOptions, WatchStream};
 
 /// TTL of an implicit lease, which is granted when a request has no lease ID.
 const IMPLICIT_TTL_SECONDS: i64 = 60;
-/// Renewal interval for implicit leases; well below their TTL.
+/// Renewal interval for the implicit lease of a waiting call; well below its TTL.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(15);
-/// Limit on renewals in flight. Concurrent renewals share one round trip.
-const CONCURRENT_RENEWALS_MAX: usize = 1024;
 
-/// Marks a client connection as open. The task that serves the connection holds it.
-#[derive(Debug)]
-pub struct ConnectionGuard {
-    remote_addr: Option<SocketAddr>,
-    alive: Arc<()>,
-}
-
-/// Request extension that identifies the connection on which the request arrived.
-#[derive(Clone, Debug)]
-pub struct ConnectionHandle {
-    /// The client's address, or `None` on a Unix socket.
-    pub remote_addr: Option<SocketAddr>,
-    alive: Weak<()>,
-}
-
-impl ConnectionGuard {
-    /// Creates the guard for a newly accepted connection.
-    pub fn new(remote_addr: Option<SocketAddr>) -> Self {
-        Self { remote_addr, alive: Arc::default() }
-    }
-
-    /// Returns a handle to attach to the connection's requests.
-    pub fn handle(&self) -> ConnectionHandle {
-        ConnectionHandle { remote_addr: self.remote_addr, alive: Arc::downgrade(&self.alive) }
-    }
-}
-
-impl ConnectionHandle {
-    fn is_connected(&self) -> bool {
-        self.alive.strong_count() > 0
-    }
-}
-
-/// The lock and election sessions of this member's clients. Clones share state.
+/// The lock and election sessions of this member's clients.
 #[derive(Clone)]
 pub struct Sessions {
     kv: Arc<Kv>,
     lease: Lease,
     hub: Arc<Hub>,
-    /// Implicit leases by ID, each with the connection that keeps it alive.
-    implicit_leases: Arc<Mutex<BTreeMap<i64, ConnectionHandle>>>,
     /// Credentials used for the underlying KV, lease and watch calls.
     credentials: Credentials,
 }
@@ -106,9 +66,9 @@ pub struct Waiter {
 }
 
 impl Sessions {
-    /// Creates an empty session table.
+    /// Creates a handle without credentials.
     pub fn new(kv: Arc<Kv>, lease: Lease, hub: Arc<Hub>) -> Self {
-        Self { kv, lease, hub, implicit_leases: Arc::default(), credentials: Credentials::default() }
+        Self { kv, lease, hub, credentials: Credentials::default() }
     }
 
     /// Returns a handle that acts with the credentials of `request`.
@@ -122,28 +82,6 @@ impl Sessions {
         Self { credentials: self.kv.access().verify_once(self.credentials, until).await, ..self }
     }
 
-    /// Renews each implicit lease while its client is connected and it has keys attached.
-    pub async fn run(self) -> ! {
-        loop {
-            sleep(RENEWAL_INTERVAL).await;
-            self.renew().await;
-        }
-    }
-
-    async fn renew(&self) {
-        let leases: Vec<i64> = {
-            let mut implicit_leases = self.implicit_leases.lock();
-            implicit_leases.retain(|&lease, connection| connection.is_connected() && self.lease.has_keys(lease));
-            implicit_leases.keys().copied().collect()
-        };
-        let service = self.lease.clone();
-        renew_concurrently(leases, move |lease| {
-            let service = service.clone();
-            async move { service.renew(lease).await }
-        })
-        .await;
-    }
-
     /// Returns `requested_lease`, or grants an implicit lease if it is 0.
     async fn ensure_lease(&self, requested_lease: i64) -> Result<i64, Error> {
         if requested_lease != 0 {
@@ -155,28 +93,16 @@ impl Sessions {
     /// Adds the session to the queue for `name`, or returns its existing entry.
     ///
     /// Cancel safe: a newly created key is deleted if this future or the waiter is dropped.
-    pub async fn enqueue(
-        &self,
-        name: &[u8],
-        lease: i64,
-        value: Bytes,
-        connection: Option<ConnectionHandle>,
-    ) -> Result<Waiter, SessionError> {
+    pub async fn enqueue(&self, name: &[u8], lease: i64, value: Bytes) -> Result<Waiter, SessionError> {
         let (sessions, name) = (self.clone(), Bytes::copy_from_slice(name));
         let (sender, receiver) = oneshot::channel();
         // Spawned because the proposal may commit after the call is cancelled. The undelivered
         // waiter is then dropped, which deletes its key.
-        task::spawn(async move { drop(sender.send(sessions.create_waiter(name, lease, value, connection).await)) });
+        task::spawn(async move { drop(sender.send(sessions.create_waiter(name, lease, value).await)) });
         receiver.await.map_err(|_| Error::from(raft::Error::Stopped))?.map_err(SessionError::from)
     }
 
-    async fn create_waiter(
-        self,
-        name: Bytes,
-        requested_lease: i64,
-        value: Bytes,
-        connection: Option<ConnectionHandle>,
-    ) -> Result<Waiter, Error> {
+    async fn create_waiter(self, name: Bytes, requested_lease: i64, value: Bytes) -> Result<Waiter, Error> {
         let lease = self.ensure_lease(requested_lease).await?;
         let key = waiter_key(&name, lease);
         let put = pb::PutRequest { key: key.clone(), value, lease, ..Default::default() };
@@ -195,9 +121,6 @@ impl Sessions {
             .await?
             .load()
             .await?;
-        if let Some(connection) = connection.filter(|_| requested_lease == 0) {
-            self.implicit_leases.lock().insert(lease, connection);
-        }
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         let mut ranges = response.responses.into_iter().map(|response| match response.response {
             Some(OpResponse::ResponseRange(range)) => range.kvs.into_iter().next(),
@@ -217,7 +140,32 @@ impl Sessions {
     }
 
     /// Waits until all earlier waiters for `name` have left the queue.
-    pub async fn wait_for_predecessors(&self, name: &[u8], waiter: &Waiter) -> Result<(), SessionError> {
+    ///
+    /// An implicit lease is renewed only during this call. Afterwards nothing shows that the client
+    /// is alive, because its connection may be a proxy's.
+    pub async fn wait_for_turn(&self, name: &[u8], waiter: &Waiter) -> Result<(), SessionError> {
+        tokio::select! {
+            result = self.wait_for_predecessors(name, waiter) => result?,
+            never = self.keep_alive(waiter.lease), if waiter.has_implicit_lease => match never {},
+        }
+        // The new owner gets the whole TTL, however long it has waited.
+        if waiter.has_implicit_lease {
+            self.lease.renew(waiter.lease).await?;
+        }
+        Ok(())
+    }
+
+    async fn keep_alive(&self, lease: i64) -> ! {
+        loop {
+            sleep(RENEWAL_INTERVAL).await;
+            // The TTL spans four intervals, so the next round can retry.
+            if let Err(error) = self.lease.renew(lease).await {
+                tracing::debug!(lease, %error, "failed to renew an implicit lease");
+            }
+        }
+    }
+
+    async fn wait_for_predecessors(&self, name: &[u8], waiter: &Waiter) -> Result<(), SessionError> {
         let (key, range_end) = queue_range(name);
         let predecessor_query = pb::RangeRequest {
             key,
@@ -364,10 +312,6 @@ impl Drop for Waiter {
             return;
         };
         let (key, create_revision) = (self.key.clone(), self.create_revision);
-        if self.has_implicit_lease {
-            // Stop renewing, so that the key expires even if the delete fails.
-            sessions.implicit_leases.lock().remove(&self.lease);
-        }
         task::spawn_on(&runtime, async move {
             let delete = op(Op::RequestDeleteRange(pb::DeleteRangeRequest { key: key.clone(), ..Default::default() }));
             let txn = pb::TxnRequest {
@@ -393,21 +337,6 @@ fn compare_create_revision(key: Bytes, revision: i64) -> pb::Compare {
         target_union: Some(TargetUnion::CreateRevision(revision)),
         ..Default::default()
     }
-}
-
-/// Renews `leases` concurrently. Each renewal waits for a quorum round trip, so renewing a few
-/// thousand in sequence would take longer than their TTL.
-async fn renew_concurrently<F: Future<Output = Result<i64, Error>>>(leases: Vec<i64>, renew: impl Fn(i64) -> F) {
-    let renewals = stream::iter(leases).for_each_concurrent(CONCURRENT_RENEWALS_MAX, move |lease| {
-        let renewal = renew(lease);
-        async move {
-            // The TTL spans four intervals, so the next round can retry.
-            if let Err(error) = renewal.await {
-                tracing::debug!(lease, %error, "failed to renew an implicit lease");
-            }
-        }
-    });
-    renewals.await;
 }
 
 /// Returns the key range of the queue for `name`: all keys with the prefix `<name>/`.
@@ -445,15 +374,5 @@ mod tests {
         assert_eq!(waiter_key(b"n", 0x1234), "n/1234");
         assert_eq!(waiter_key(b"n", -16), "n/-10");
         assert_eq!(queue_range(b"n"), ("n/".into(), "n0".into()));
-    }
-
-    #[tokio::test]
-    async fn leases_are_renewed_concurrently() {
-        let barrier = tokio::sync::Barrier::new(100);
-        let renewing = renew_concurrently((0..100).collect(), |_| async {
-            barrier.wait().await;
-            Ok(60)
-        });
-        tokio::time::timeout(Duration::from_secs(60), renewing).await.expect("renewals run concurrently");
     }
 }

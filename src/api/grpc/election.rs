@@ -9,7 +9,7 @@ use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
 use super::authn::ValidUntil;
-use super::concurrency::{self, ConnectionHandle, EventStream, Sessions};
+use super::concurrency::{self, EventStream, Sessions};
 use super::service_impl::service_impl;
 use super::{Error, SessionError};
 use crate::base::task;
@@ -35,19 +35,15 @@ impl Election {
 
     /// Waits until the client is elected. Unlike `Lock`, returns the header from when the candidate
     /// was enqueued.
-    async fn campaign(
-        &self,
-        request: pb::CampaignRequest,
-        connection: Option<ConnectionHandle>,
-    ) -> Result<pb::CampaignResponse, SessionError> {
+    async fn campaign(&self, request: pb::CampaignRequest) -> Result<pb::CampaignResponse, SessionError> {
         let pb::CampaignRequest { name, lease, value } = request;
-        let mut waiter = self.sessions.enqueue(&name, lease, value.clone(), connection).await?;
+        let mut waiter = self.sessions.enqueue(&name, lease, value.clone()).await?;
         let (key, rev) = (waiter.key.clone(), waiter.create_revision);
         if waiter.existing_value.as_ref().is_some_and(|existing| *existing != value) {
             self.proclaim(key.clone(), rev, waiter.lease, value).await?;
         }
         if !waiter.is_first() {
-            self.sessions.wait_for_predecessors(&name, &waiter).await?;
+            self.sessions.wait_for_turn(&name, &waiter).await?;
             // Unlike etcd, do not elect a candidate whose lease expired while it waited.
             if self.sessions.read_key(&waiter).await?.kvs.is_empty() {
                 return Err(SessionError::NotLeader);
@@ -165,10 +161,9 @@ service_impl!(
             &self,
             request: Request<pb::CampaignRequest>,
         ) -> Result<Response<pb::CampaignResponse>, Status> {
-            let connection = request.extensions().get().cloned();
             let election =
                 Self::new(self.sessions.for_request(&request).with_verified_login(ValidUntil::PasswordChange).await);
-            Ok(Response::new(Self::campaign(&election, request.into_inner(), connection).await?))
+            Ok(Response::new(Self::campaign(&election, request.into_inner()).await?))
         }
 
         async fn proclaim(

@@ -206,11 +206,6 @@ impl Lease {
         Ok(Listed { head, tail })
     }
 
-    /// Returns true if the lease has keys attached in the local state, or if that is being loaded.
-    pub fn has_keys(&self, lease: i64) -> bool {
-        self.node.store().is_unloaded() || self.node.store().lease_key_count(lease) > 0
-    }
-
     /// Retries until a leader responds, which is safe because renewal is idempotent.
     async fn renew_with_retry(&self, lease: i64) -> Result<i64, Error> {
         self.retry_on_leader(|| self.renew_once(lease)).await

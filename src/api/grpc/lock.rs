@@ -5,7 +5,7 @@ use tonic::{Request, Response, Status};
 
 use super::SessionError;
 use super::authn::ValidUntil;
-use super::concurrency::{ConnectionHandle, Sessions};
+use super::concurrency::Sessions;
 use super::service_impl::service_impl;
 use crate::proto::v3lockpb as pb;
 
@@ -22,15 +22,11 @@ impl Lock {
     }
 
     /// Waits until the client holds the lock. The lock is released by `Unlock` or when the lease
-    /// expires. An implicit lease is renewed for as long as the client stays connected.
-    async fn lock(
-        &self,
-        request: pb::LockRequest,
-        connection: Option<ConnectionHandle>,
-    ) -> Result<pb::LockResponse, SessionError> {
-        let mut waiter = self.sessions.enqueue(&request.name, request.lease, "".into(), connection).await?;
+    /// expires. An implicit lease expires 60 s after the call returns.
+    async fn lock(&self, request: pb::LockRequest) -> Result<pb::LockResponse, SessionError> {
+        let mut waiter = self.sessions.enqueue(&request.name, request.lease, "".into()).await?;
         if !waiter.is_first() {
-            self.sessions.wait_for_predecessors(&request.name, &waiter).await?;
+            self.sessions.wait_for_turn(&request.name, &waiter).await?;
             let current = self.sessions.read_key(&waiter).await?;
             if current.kvs.is_empty() {
                 return Err(SessionError::Expired);
@@ -46,10 +42,9 @@ service_impl!(
     /// The RPCs of `v3lockpb.Lock`.
     impl pb::lock_server::Lock for Lock {
         async fn lock(&self, request: Request<pb::LockRequest>) -> Result<Response<pb::LockResponse>, Status> {
-            let connection = request.extensions().get().cloned();
             let lock =
                 Self::new(self.sessions.for_request(&request).with_verified_login(ValidUntil::PasswordChange).await);
-            Ok(Response::new(Self::lock(&lock, request.into_inner(), connection).await?))
+            Ok(Response::new(Self::lock(&lock, request.into_inner()).await?))
         }
 
         async fn unlock(&self, request: Request<pb::UnlockRequest>) -> Result<Response<pb::UnlockResponse>, Status> {

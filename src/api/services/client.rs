@@ -21,7 +21,6 @@ use tonic_health::pb::health_server::HealthServer;
 
 use super::call::{Call, counted_body, finish_response, reject, serve, with_deadline};
 use crate::api::grpc::authn::Authenticator;
-use crate::api::grpc::concurrency::ConnectionHandle;
 use crate::api::grpc::limits::request_budget::RequestBudget;
 use crate::api::middleware::audit::Audit;
 use crate::api::middleware::gzip::{Direction, GzipBody};
@@ -117,17 +116,13 @@ impl GrpcHandler for ClientServices {
 
 impl gateway::GrpcHandler for ClientServices {
     fn call(&self, request: Request<Body>) -> ResponseFuture {
-        let remote_addr = request.extensions().get::<ConnectionHandle>().and_then(|connection| connection.remote_addr);
+        let remote_addr = request.extensions().get::<SocketAddr>().copied();
         self.dispatch_with_faults(request, remote_addr)
     }
 
     fn record_rejection(&self, call: Request<()>, rejection: &tonic::Status) {
         if let Some(audit) = &self.audit {
-            audit.record_rejection(
-                &call,
-                call.extensions().get::<ConnectionHandle>().and_then(|connection| connection.remote_addr),
-                rejection,
-            );
+            audit.record_rejection(&call, call.extensions().get::<SocketAddr>().copied(), rejection);
         }
     }
 }

@@ -138,7 +138,7 @@ impl Services {
             access: access.clone(),
             audit: Audit::open(&config.audit_log, message_bytes_max, access.clone(), clock)?,
             lock: sized!(LockServer::new(grpc::lock::Lock::new(sessions.clone()))),
-            election: sized!(ElectionServer::new(grpc::election::Election::new(sessions.clone()))),
+            election: sized!(ElectionServer::new(grpc::election::Election::new(sessions))),
             health: HealthServer::new(health.clone()),
             health_direct: health,
             reflection: reflection(),
@@ -149,7 +149,6 @@ impl Services {
             logins,
             task::spawn_on(raft, require_leader::monitor_leader(node.clone(), hub.clone(), leader_lost_tx)),
         ];
-        tasks.push(task::spawn_on(raft, async move { match sessions.run().await {} }));
         if let Some(exporter) = exporter {
             tasks.push(task::spawn_on(raft, async move { match exporter.run().await {} }));
         }

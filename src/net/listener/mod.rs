@@ -39,7 +39,6 @@ use super::send_limit::SendLimit;
 use super::socket::{AcceptedSocket, BoundSocket};
 use super::write_coalesce::{CoalescingSocket, TrafficCounters};
 use crate::api::gateway::websocket::UpgradeSlot;
-use crate::api::grpc::concurrency;
 use crate::api::grpc::limits::request_budget::RequestBudget;
 use crate::api::grpc::limits::slow_client::SLOW_CLIENT_TIMEOUT;
 use crate::api::grpc::peer::PeerAuthFlag;
@@ -396,7 +395,7 @@ fn serve(stream: Stream, encrypted: Option<Option<ClientIdentity>>, context: Con
     // Peer connections are exempt from the backlog limit.
     let mut backlog = (options.side == Side::Client).then(|| RecvBacklog::new(options.request_budget.clone()));
     let streams = backlog.as_ref().map(RecvBacklog::streams);
-    let (caller, upgrade_slot) = (concurrency::ConnectionGuard::new(address), UpgradeSlot::default());
+    let upgrade_slot = UpgradeSlot::default();
     let upgrade = upgrade_slot.clone();
     let registration = options.conn_stats.as_ref().map(|conn_stats| conn_stats.register(address));
     let counts = registration.as_ref().map(Registration::counts);
@@ -419,7 +418,9 @@ fn serve(stream: Stream, encrypted: Option<Option<ClientIdentity>>, context: Con
         }
         // Only `/v3` paths need these extensions, so other calls skip the cost.
         if request.uri().path().starts_with("/v3") {
-            request.extensions_mut().insert(caller.handle());
+            if let Some(address) = address {
+                request.extensions_mut().insert(address);
+            }
             request.extensions_mut().insert(upgrade_slot.clone());
         }
         if let Some(received_bytes) = received_bytes.as_ref().filter(|_| request.uri().path() == progress::PATH) {

@@ -120,6 +120,34 @@ async fn lock_without_lease_grants_a_default_lease() {
     assert_eq!(lease.into_inner().granted_ttl, 60);
 }
 
+/// The connection stays open, as that of a proxy does after its client has died.
+#[tokio::test]
+async fn default_lease_is_renewed_only_while_the_call_waits() {
+    let member = TestServer::start().await;
+    let (mut client, mut candidate) = (locks(&member), elections(&member));
+    let request = v3lockpb::LockRequest { name: "l".into(), lease: 0 };
+    let held = client.lock(request.clone()).await.unwrap().into_inner();
+    candidate.campaign(v3electionpb::CampaignRequest { name: "e".into(), ..Default::default() }).await.unwrap();
+    let mut waiter = client.clone();
+    let waiting = tokio::spawn(async move { waiter.lock(request).await });
+    until("a place in the queue", || async { member.range(range("l/", "l0")).await.count == 2 }).await;
+    let keys = member.range(range("e/", "l0")).await.kvs;
+    let (owners, waiters): (Vec<_>, Vec<_>) =
+        keys.iter().partition(|record| record.key() == held.key || record.key().starts_with(b"e/"));
+    let ttl = async |id| {
+        member.lease().lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys: false }).await.unwrap().get_ref().ttl
+    };
+
+    // A renewal every 15 s would keep the TTL at 45 s or more.
+    for owner in &owners {
+        until("the owner's lease runs down", || async { ttl(owner.lease()).await < 42 }).await;
+    }
+    until("the waiter's lease is renewed", || async { ttl(waiters[0].lease()).await > 45 }).await;
+
+    client.unlock(v3lockpb::UnlockRequest { key: held.key }).await.unwrap();
+    assert_eq!(waiting.await.unwrap().unwrap().get_ref().key, waiters[0].key());
+}
+
 #[tokio::test]
 async fn lock_and_election_errors_have_code_unknown() {
     let member = TestServer::start().await;
