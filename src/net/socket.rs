@@ -3,12 +3,13 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::AsFd;
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net as unix;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use socket2::{Domain, Protocol, Socket, TcpKeepalive, Type};
+use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::{TcpListener, UnixListener};
 
 use crate::base::os;
@@ -95,13 +96,22 @@ fn bind_exact(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::Tcp
         socket.set_only_v6(false)?;
     }
     // Accepted connections inherit these settings.
-    let keepalive =
-        TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_INTERVAL).with_retries(KEEPALIVE_RETRIES);
-    socket.set_tcp_keepalive(&keepalive)?;
+    enable_keepalive(&socket)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     socket.set_nonblocking(true)?;
     Ok(socket.into())
+}
+
+/// Makes the kernel close a connection whose remote host has died. The connections of a listening
+/// socket inherit the setting.
+///
+/// # Errors
+/// Returns the OS error.
+pub fn enable_keepalive(socket: &impl AsFd) -> io::Result<()> {
+    let keepalive =
+        TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_INTERVAL).with_retries(KEEPALIVE_RETRIES);
+    SockRef::from(socket).set_tcp_keepalive(&keepalive)
 }
 
 /// Removes `path` if it is a socket. Any other file is kept, and makes the bind fail.

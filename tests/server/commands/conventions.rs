@@ -115,7 +115,7 @@ fn errors_name_the_flag_or_argument() {
         ("inspect a -w yaml", "error: invalid value \"yaml\" for --write-out"),
         ("snapshot stat a", "error: unknown command: snapshot stat"),
         ("top --interval 1w --help", "error: invalid value \"1w\" for --interval"),
-        ("grpc-proxy start --listen-cipher-suites x", "Error: --listen-cipher-suites: "),
+        ("grpc-proxy start --auto-tls --listen-cipher-suites x", "Error: --listen-cipher-suites: "),
     ] {
         let (code, _, error) = run(line);
         assert!(code != 0 && error.starts_with(expected), "{line}: {error}");

@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use kelson::proto::etcdserverpb as pb;
+use kelson::proto::{etcdserverpb as pb, v3electionpb, v3lockpb};
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;
 use pb::watch_client::WatchClient;
@@ -13,12 +13,14 @@ use test_support::member::{Member, start_all};
 use test_support::port::free_url;
 use test_support::route::Route;
 use test_support::wait::{WAIT_TIMEOUT, until};
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use v3electionpb::election_client::ElectionClient;
+use v3lockpb::lock_client::LockClient;
 
 use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
-use crate::helpers::grpc::{Duplex, error_of, put};
+use crate::helpers::grpc::{Duplex, error_of, keys, put, range};
 use crate::helpers::http2::{
     DATA, END_STREAM, HEADERS, RESET, cancelled_gets, client_preface, frame, frames_until, get, headers_frame,
 };
@@ -111,6 +113,97 @@ async fn neither_a_namespace_nor_the_metrics_listener_exposes_keys() {
     assert!(!has_key_names(&plain, &metrics).await);
     assert!(KvClient::new(plain.channel(&metrics)).put(put("k", "v")).await.is_err());
     assert_eq!(member.get("k").await, None);
+}
+
+#[tokio::test]
+async fn a_proxy_does_not_start_with_a_protection_that_it_would_ignore() {
+    let member = TestServer::start().await;
+    for (proxy, variable, flags, reason) in [
+        ("grpc-proxy", "X", "--trusted-ca-file=ca", "--trusted-ca-file requires --cert-file"),
+        ("grpc-proxy", "X", "--client-crl-file=crl", "--client-crl-file requires --cert-file"),
+        ("grpc-proxy", "X", "--tls-min-version=TLS1.3", "--tls-min-version requires --cert-file"),
+        ("grpc-proxy", "X", "--listen-cipher-suites=TLS_AES_128_GCM_SHA256", "suites requires --cert-file"),
+        ("grpc-proxy", "X", "--trusted-ca-file=ca --trusted-ca-file=", "--trusted-ca-file is empty"),
+        ("grpc-proxy", "X", "trusted-ca-file=ca", "trusted-ca-file=ca"),
+        ("grpc-proxy", "X", "--cacert=ca", "--cacert and --cert do not apply to http://"),
+        ("grpc-proxy", "X", "--cacert=ca --insecure-skip-tls-verify", "--cacert conflicts with"),
+        ("grpc-proxy", "X", "--dial-keepalive-time=10", "invalid value for --dial-keepalive-time"),
+        ("grpc-proxy", "ETCD_TRUSTED_CA_FILE", "", "does not read ETCD_TRUSTED_CA_FILE"),
+        ("gateway", "X", "--trusted-ca-file=ca", "--trusted-ca-file is not supported"),
+    ] {
+        // The address is taken, so a proxy that accepts the flags fails for another reason.
+        let taken = member.endpoint.trim_start_matches("http://");
+        let mut command = Command::new(KELSON);
+        command.args([proxy, "start", "--endpoints", &member.endpoint, "--listen-addr", taken]);
+        let output = command.args(flags.split_whitespace()).env(variable, "ca").output().unwrap();
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && error.contains(reason), "{proxy} {flags}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn the_proxy_rejects_a_call_from_a_web_page() {
+    let member = TestServer::start().await;
+    let (_proxy, url) = start(&member.endpoint, &[]).await;
+    let mut socket = TcpStream::connect(url.trim_start_matches("http://")).await.unwrap();
+    let request = "POST /etcdserverpb.KV/Put HTTP/1.1\r\nHost: site.test\r\nOrigin: http://site.test\r\n\
+        Content-Type: application/grpc\r\nContent-Length: 8\r\nConnection: close\r\n\r\n\0\0\0\0\x03\x0a\x01k";
+    socket.write_all(request.as_bytes()).await.unwrap();
+    let mut status = [0; 12];
+    socket.read_exact(&mut status).await.unwrap();
+    assert_eq!(&status, b"HTTP/1.1 403");
+    assert_eq!(member.get("k").await, None);
+}
+
+#[tokio::test]
+async fn a_namespace_confines_locks_elections_and_snapshots() {
+    let member = TestServer::start().await;
+    member.put("e/other", "secret").await;
+    let (_proxy, url) = start(&member.endpoint, &["--namespace=team/"]).await;
+    let channel = Route::default().channel(&url);
+    let (mut locks, mut elections) = (LockClient::new(channel.clone()), ElectionClient::new(channel.clone()));
+    member.lease().lease_grant(pb::LeaseGrantRequest { ttl: 600, id: 0xa }).await.unwrap();
+    let election = v3electionpb::LeaderRequest { name: "e".into() };
+    assert_eq!(elections.leader(election.clone()).await.unwrap_err().message(), "election: no leader");
+
+    let key = locks.lock(v3lockpb::LockRequest { name: "l".into(), lease: 0xa }).await.unwrap().into_inner().key;
+    let candidate = v3electionpb::CampaignRequest { name: "e".into(), lease: 0xa, value: "one".into() };
+    let leader = elections.campaign(candidate).await.unwrap().into_inner().leader;
+    elections.proclaim(v3electionpb::ProclaimRequest { leader: leader.clone(), value: "two".into() }).await.unwrap();
+    let elected = elections.leader(election).await.unwrap().into_inner().kv.unwrap();
+    assert_eq!((&key[..], elected.key(), elected.value()), (&b"l/a"[..], &b"e/a"[..], &b"two"[..]));
+    assert_eq!(keys(&member.range(range("\0", "\0")).await), ["e/other", "team/e/a", "team/l/a"]);
+
+    for key in [key, "e/other".into()] {
+        locks.unlock(v3lockpb::UnlockRequest { key }).await.unwrap();
+    }
+    elections.resign(v3electionpb::ResignRequest { leader }).await.unwrap();
+    assert_eq!(keys(&member.range(range("\0", "\0")).await), ["e/other"]);
+    let snapshot = pb::maintenance_client::MaintenanceClient::new(channel).snapshot(pb::SnapshotRequest {}).await;
+    assert_eq!(error_of(snapshot).0, tonic::Code::PermissionDenied);
+}
+
+/// Without keepalive, the watches and waiting calls of a client on a dead host would never end.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn both_proxies_probe_idle_clients() {
+    const KEEPALIVE_TIMER: &str = "02:";
+    let member = TestServer::start().await;
+    for proxy in ["grpc-proxy", "gateway"] {
+        let url = free_url();
+        let address = url.trim_start_matches("http://");
+        let args = [proxy, "start", "--listen-addr", address, "--endpoints", &member.endpoint];
+        let _proxy = process_lifecycle::start(Command::new(KELSON).args(args));
+        until("the proxy listens", async || TcpStream::connect(address).await.is_ok()).await;
+        let client = TcpStream::connect(address).await.unwrap();
+        let port = format!(":{:04X}", client.local_addr().unwrap().port());
+        let has_timer = |line: &str| {
+            let fields: Vec<_> = line.split_whitespace().collect();
+            fields[2].ends_with(&port) && fields[5].starts_with(KEEPALIVE_TIMER)
+        };
+        until("a keepalive timer", async || std::fs::read_to_string("/proc/net/tcp").unwrap().lines().any(has_timer))
+            .await;
+    }
 }
 
 #[tokio::test]

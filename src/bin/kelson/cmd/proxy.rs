@@ -6,8 +6,8 @@ use std::process::ExitCode;
 use crate::args::{Command, Matches, native};
 use crate::console::{print, print_error};
 
-/// Runs `kelson NAME start [flags]`. As in etcd, flags may precede `start`, and further positional
-/// arguments are ignored.
+/// Runs `kelson NAME start [flags]`. As in etcd, flags may precede `start`. etcd ignores further
+/// arguments, but one may be a TLS flag without its dashes, or the `false` of a boolean flag.
 pub fn start(
     command: &'static Command,
     run: fn(&Matches) -> Result<ExitCode, String>,
@@ -17,7 +17,7 @@ pub fn start(
     let has_flags = args.iter().any(|arg| arg.as_encoded_bytes().starts_with(b"-"));
     let outcome = native::parse(&path, args).and_then(|matches| match matches.args.first() {
         _ if matches.is_on("help") => Ok(print(&native::help(&path))),
-        Some(first) if first == "start" => run(&matches),
+        Some(first) if first == "start" => matches.reject_args_after(1).and_then(|()| run(&matches)),
         // Flags show that the user meant to start the proxy, so fail instead of printing help.
         _ if has_flags => Err(format!("missing subcommand; use kelson {name} start …")),
         _ => Ok(print(&native::help(&path))),
@@ -43,7 +43,7 @@ mod tests {
         let [started, failed, help_shown] =
             [ExitCode::from(7), ExitCode::FAILURE, ExitCode::SUCCESS].map(|code| format!("{code:?}"));
         assert_eq!(code(&["start", "--endpoints=a:1"]), started);
-        assert_eq!(code(&["--endpoints=a:1", "start", "now"]), started);
+        assert_eq!(code(&["--endpoints=a:1", "start", "trusted-ca-file=ca"]), failed);
         assert_eq!(code(&["--endpoints", "a:1", "start"]), started);
         assert_eq!(code(&["--endpoints", "start"]), failed);
         assert_eq!(code(&["start", "--endpoints= a:1", "--endpoints="]), started);

@@ -14,7 +14,7 @@ use kelson::internal::base::dns::{self, Srv};
 use kelson::internal::base::host_lookup;
 use kelson::internal::base::task;
 use kelson::internal::logging::field_list;
-use kelson::internal::net::socket::skip_aborted;
+use kelson::internal::net::socket::{enable_keepalive, skip_aborted};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
@@ -49,8 +49,7 @@ pub const FLAGS: &[Flag] = &[
         "insecure-discovery",
         "Trust SRV records without verifying the endpoints' certificates. Required with --discovery-srv.",
     ),
-    option("trusted-ca-file", "FILE", "Not supported: rejected with --discovery-srv, ignored otherwise.")
-        .unset_by_default_value(),
+    option("trusted-ca-file", "FILE", "Not supported: the gateway does not terminate TLS.").unset_by_default_value(),
 ];
 
 /// The upstream endpoints and their load-balancing state.
@@ -98,7 +97,9 @@ impl Endpoints {
 
     async fn dial(&self, index: usize) -> io::Result<TcpStream> {
         let Srv { target, port, .. } = &self.all[index];
-        host_lookup::connect(target, *port).await
+        let member = host_lookup::connect(target, *port).await?;
+        enable_keepalive(&member)?;
+        Ok(member)
     }
 }
 
@@ -108,6 +109,10 @@ fn address(Srv { target, port, .. }: &Srv) -> String {
 
 /// Runs the proxy until it receives a shutdown signal.
 pub fn run(matches: &Matches) -> Result<ExitCode, String> {
+    if matches.value("trusted-ca-file").is_some() {
+        let advice = "set it on the members, or use grpc-proxy";
+        return Err(format!("--trusted-ca-file is not supported, because the gateway verifies nothing: {advice}"));
+    }
     let retry_delay = matches.value("retry-delay").unwrap_or("1m0s");
     let retry_delay = parse_duration(retry_delay)
         .map_err(|error| format!("invalid value {retry_delay:?} for --retry-delay: {error}"))?;
@@ -118,7 +123,10 @@ pub fn run(matches: &Matches) -> Result<ExitCode, String> {
     let matches = Matches::clone(matches);
     Ok(startup::block_on(async move {
         let endpoints = Endpoints::new(resolve_endpoints(&matches).await?);
-        let listener = TcpListener::bind(&listen).await.map_err(|error| format!("listen tcp {listen}: {error}"))?;
+        // The members' own keepalive reaches only the gateway, so it does not detect a dead client.
+        let listener = TcpListener::bind(&listen).await;
+        let listener = listener.and_then(|listener| enable_keepalive(&listener).map(|()| listener));
+        let listener = listener.map_err(|error| format!("listen tcp {listen}: {error}"))?;
         let addresses: Vec<_> = endpoints.all.iter().map(address).collect();
         tracing::info!(fields = field_list(&[("endpoints", json!(addresses))]), "ready to proxy client requests");
         notify::notify_service_manager("READY=1");
@@ -134,10 +142,9 @@ pub fn run(matches: &Matches) -> Result<ExitCode, String> {
 
 async fn resolve_endpoints(matches: &Matches) -> Result<Vec<Srv>, String> {
     if let Some(domain) = matches.value("discovery-srv").filter(|domain| !domain.is_empty()) {
-        if !matches.try_is_on("insecure-discovery")? || matches.value("trusted-ca-file").is_some() {
+        if !matches.try_is_on("insecure-discovery")? {
             return Err(
-                "--discovery-srv requires --insecure-discovery and no --trusted-ca-file: the gateway does not \
-                 verify endpoint certificates"
+                "--discovery-srv requires --insecure-discovery: the gateway does not verify endpoint certificates"
                     .into(),
             );
         }

@@ -2,12 +2,13 @@
 //! `grpc-proxy` and by `migrate --listen-addr`.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{self, BoxFuture};
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -17,7 +18,7 @@ use kelson::config::{TlsConfig, TlsVersion, Url, tls};
 use kelson::internal::base::task;
 use kelson::internal::net::authority_filter::AuthorityFilter;
 use kelson::internal::net::listener::{HEADER_BYTES_MAX, PENDING_RESETS_MAX};
-use kelson::internal::net::socket::skip_aborted;
+use kelson::internal::net::socket::{enable_keepalive, skip_aborted};
 use kelson::internal::raft::transport::Io;
 use kelson::internal::tls::{Acceptor, HandshakeInfo};
 use tokio::net::{TcpListener, TcpStream};
@@ -32,12 +33,18 @@ const STREAMS_MAX: u32 = 65_536;
 /// calls can exceed the default of 1,024.
 const ERROR_RESETS_MAX: usize = 65_536;
 
+const NO_BROWSERS: &str = "the proxy accepts no request from a web page: use a member, and add the origin to --cors\n";
+
+/// The flags that protect the listener, and that only TLS can enforce.
+const TLS_FLAGS: [&str; 5] =
+    ["trusted-ca-file", "client-crl-file", "listen-cipher-suites", "tls-min-version", "tls-max-version"];
+
 /// Responds to a request, given the local address at which it arrived.
 pub type Handler = Arc<dyn Fn(Request<Incoming>, SocketAddr) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
 
 /// Translates the listener's flags to a server [`Config`], which the TLS code expects.
 pub fn config(matches: &Matches) -> Result<Config, String> {
-    let path = |name: &str| matches.value(name).filter(|path| !path.is_empty()).map(Into::into);
+    let path = |name: &str| matches.value(name).filter(|path| !path.is_empty()).map(PathBuf::from);
     let client_tls = TlsConfig {
         cert_file: path("cert-file"),
         key_file: path("key-file"),
@@ -46,6 +53,16 @@ pub fn config(matches: &Matches) -> Result<Config, String> {
         auto_tls: matches.try_is_on("auto-tls")?,
         ..TlsConfig::default()
     };
+    for name in ["trusted-ca-file", "client-crl-file"] {
+        if matches.value(name) == Some("") {
+            return Err(format!("--{name} is empty: name a file, or remove the flag"));
+        }
+    }
+    if let Some(name) = TLS_FLAGS.iter().find(|name| path(name).is_some())
+        && !client_tls.has_certificate()
+    {
+        return Err(format!("--{name} requires --cert-file and --key-file, because the proxy would serve without TLS"));
+    }
     let version = |name: &str| {
         let version = matches.value(name).filter(|version| !version.is_empty()).map(TlsVersion::parse).transpose();
         version.map_err(|error| format!("--{name}: {error}"))
@@ -72,10 +89,13 @@ pub fn config(matches: &Matches) -> Result<Config, String> {
     })
 }
 
-/// Binds the address of `url`.
+/// Binds the address of `url`. TCP keepalive ends the watches and the waiting calls of a client
+/// whose host has died, which the member cannot detect behind the proxy.
 pub async fn bind(url: &Url) -> Result<TcpListener, String> {
-    let port = url.port().unwrap_or(0);
-    TcpListener::bind((url.host(), port)).await.map_err(|error| format!("listen tcp {}:{port}: {error}", url.host()))
+    let (host, port) = (url.host(), url.port().unwrap_or(0));
+    let listener = TcpListener::bind((host, port)).await;
+    let listener = listener.and_then(|listener| enable_keepalive(&listener).map(|()| listener));
+    listener.map_err(|error| format!("listen tcp {host}:{port}: {error}"))
 }
 
 /// Accepts connections, and passes their requests to `handler`.
@@ -114,7 +134,15 @@ async fn serve_connection(stream: TcpStream, address: SocketAddr, tls: Option<Ar
     };
     // The filter also delivers the HTTP/2 preface in one piece, which `auto::Builder` needs.
     let stream = AuthorityFilter::new(stream, Arc::default());
-    let service = hyper::service::service_fn(move |request| handler(request, local).map(Ok::<_, !>));
+    let service = hyper::service::service_fn(move |request: Request<Incoming>| {
+        // A proxy serves no page, so every origin is foreign. The content type of gRPC does not
+        // keep out a site that has pointed its own DNS name at this address.
+        let response = match request.headers().contains_key(header::ORIGIN) {
+            true => future::ready(text_response(StatusCode::FORBIDDEN, NO_BROWSERS)).boxed(),
+            false => handler(request, local),
+        };
+        response.map(Ok::<_, !>)
+    });
     let mut server = auto::Builder::new(TokioExecutor::new());
     server
         .http2()

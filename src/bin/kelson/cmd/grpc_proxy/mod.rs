@@ -10,16 +10,18 @@ mod member;
 mod namespace;
 pub mod upstream;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{Request, Response, StatusCode};
+use http::{HeaderValue, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use kelson::Config;
 use kelson::config::go_parse::parse_duration;
 use kelson::config::{Discovery, Log, LogLevel, Url};
+use kelson::internal::api::grpc::authn::GATEWAY;
 use kelson::internal::api::http::key_names;
 use kelson::internal::base::clock::Clock;
 use kelson::internal::base::small_file;
@@ -30,7 +32,7 @@ use kelson::internal::tls::{Inventory, Transports, leaf_common_name};
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::args::{Command, Flag, Matches, option, switch};
+use crate::args::{Command, Flag, Matches, env_var_suffix, option, switch};
 use crate::client::session::root_cause;
 use crate::process::{notify, startup};
 use advertise::Advertisement;
@@ -71,8 +73,7 @@ pub const FLAGS: &[Flag] = &[
     option(
         "cacert",
         "FILE",
-        "CA certificates (PEM) for verifying the members. --cacert, --cert or --key enables TLS for endpoints \
-         without http://.",
+        "CA certificates (PEM) for verifying the members. --cacert, --cert or --key requires TLS for all endpoints.",
     ),
     switch("insecure-skip-tls-verify", "Connect to the members over TLS without verifying their certificates."),
     option("cert-file", "FILE", "Server certificate (PEM) to present to clients."),
@@ -126,6 +127,8 @@ const ACCEPTED_ENCODINGS: &str = "grpc-accept-encoding";
 /// proxy.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
+const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
+
 /// Timeout for the upstream request of `/metrics`.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -154,6 +157,7 @@ pub fn run(matches: &Matches) -> Result<ExitCode, String> {
     }
     let level = if matches.try_is_on("debug")? { LogLevel::Debug } else { LogLevel::Info };
     startup::init_log(&Log { level, ..Config::default().log }).map_err(|error| error.to_string())?;
+    reject_ignored_variables(matches)?;
     let config = build_config(matches)?;
     let endpoints = matches.joined("endpoints").unwrap_or_else(|| "127.0.0.1:2379".to_owned());
     let metrics_url = matches.value("metrics-addr").filter(|url| !url.is_empty()).map(Url::parse).transpose()?;
@@ -162,21 +166,32 @@ pub fn run(matches: &Matches) -> Result<ExitCode, String> {
     let namespace = Namespace::new(matches.value("namespace").unwrap_or_default());
     let advertisement = Advertisement::new(matches.value("advertise-client-url"));
     let [time, timeout] = ["dial-keepalive-time", "dial-keepalive-timeout"].map(|name| keepalive_flag(matches, name));
+    let keepalive = Keepalive { time: time?, timeout: timeout? };
     Ok(startup::block_on(async move {
-        let upstream = Upstream::new(&config, &endpoints, Keepalive { time, timeout })?;
+        let upstream = Upstream::new(&config, &endpoints, keepalive)?;
         let proxy = Proxy { upstream, advertisement, namespace, metrics: Metrics::new(&config) };
         serve(config, Arc::new(proxy), metrics_url, sync_interval).await
     }))
 }
 
-/// Reads a duration; `None` selects the default. An invalid value is only a warning, because
-/// released versions start with any value.
-fn keepalive_flag(matches: &Matches, name: &str) -> Option<Duration> {
-    let value = matches.value(name)?;
-    let parsed = parse_duration(value).inspect_err(|_| {
-        tracing::warn!("ignoring invalid value {value:?} for --{name}: expected a duration such as 10s");
-    });
-    parsed.ok().filter(|duration| !duration.is_zero())
+/// Reads a duration; `None` selects the default.
+fn keepalive_flag(matches: &Matches, name: &str) -> Result<Option<Duration>, String> {
+    let duration = parse_duration(matches.value(name).unwrap_or("0"));
+    let duration = duration.map_err(|error| format!("invalid value for --{name}: {error}"))?;
+    Ok((!duration.is_zero()).then_some(duration))
+}
+
+/// Rejects a variable that asks for client certificates. As in etcd, the proxy reads only flags.
+fn reject_ignored_variables(matches: &Matches) -> Result<(), String> {
+    for flag in ["trusted-ca-file", "client-crl-file"].into_iter().filter(|flag| matches.value(flag).is_none()) {
+        for prefix in ["ETCD", "ETCD_GRPC_PROXY", "KELSON", "KELSON_GRPC_PROXY"] {
+            let name = format!("{prefix}_{}", env_var_suffix(flag));
+            if std::env::var_os(&name).is_some_and(|value| !value.is_empty()) {
+                return Err(format!("the proxy does not read {name}: pass --{flag}, or unset the variable"));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Translates the proxy's flags to a server [`Config`], which the TLS and metrics code expects.
@@ -190,16 +205,27 @@ fn build_config(matches: &Matches) -> Result<Config, String> {
     if let Some(cert) = matches.value("cert").filter(|path| !path.is_empty()) {
         require_empty_common_name(cert)?;
     }
-    let path = |name: &str| matches.value(name).filter(|path| !path.is_empty()).map(Into::into);
+    let path = |name: &str| matches.value(name).filter(|path| !path.is_empty()).map(PathBuf::from);
+    let insecure_skip_tls_verify = matches.try_is_on("insecure-skip-tls-verify")?;
+    if insecure_skip_tls_verify && path("cacert").is_some() {
+        return Err("--cacert conflicts with --insecure-skip-tls-verify, which verifies nothing: remove one".into());
+    }
+    let listener = listener::config(matches)?;
+    let is_local = |host: &str| host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    if path("cert").is_some() && path("trusted-ca-file").is_none() && !is_local(listener.listen_client_urls[0].host()) {
+        return Err("--cert requires --trusted-ca-file or a loopback --listen-addr, because clients without a \
+                    certificate would get the access of --cert"
+            .into());
+    }
     Ok(Config {
         discovery: Discovery {
             cert_file: path("cert"),
             key_file: path("key"),
             ca_file: path("cacert"),
-            insecure_skip_tls_verify: matches.try_is_on("insecure-skip-tls-verify")?,
+            insecure_skip_tls_verify,
             ..Discovery::default()
         },
-        ..listener::config(matches)?
+        ..listener
     })
 }
 
@@ -293,8 +319,15 @@ impl Proxy {
 
     /// Forwards a call and returns the member's response, with the namespace applied to both.
     async fn forward(&self, request: Request<Incoming>) -> Response<Body> {
+        if !self.namespace.is_empty() && request.uri().path() == SNAPSHOT {
+            let message = "a snapshot holds the keys outside the proxy's --namespace: save it from a member";
+            return Status::permission_denied(message).into_http();
+        }
         let rewriters = self.namespace.rewriters(request.uri().path());
         let (mut parts, body) = request.into_parts();
+        // The members must not take the proxy's certificate for the client's user. The check at
+        // startup is not enough, because the certificate is read again for each connection.
+        parts.headers.insert(GATEWAY, HeaderValue::from_static("application/grpc"));
         let mut body = Body::new(body);
         if let Some((rewrite_request, _)) = rewriters {
             if let Some(compression) = parts.headers.get(ENCODING).filter(|encoding| *encoding != "identity") {
@@ -341,14 +374,17 @@ mod tests {
         let pair = rcgen::KeyPair::generate().unwrap();
         let mut params = rcgen::CertificateParams::new(Vec::<String>::new()).unwrap();
         params.distinguished_name.push(rcgen::DnType::CommonName, "root");
+        let flags = vec![("cert", cert.clone()), ("key", "key".to_owned())];
         let config_error = |pem: String| {
             std::fs::write(&cert, pem).unwrap();
-            build_config(&Matches::from_values([("cert", cert.clone()), ("key", "key".to_owned())])).err()
+            build_config(&Matches::from_values(flags.clone())).err()
         };
         let message = format!("cert has non empty Common Name (root): {cert}");
         assert_eq!(config_error(params.self_signed(&pair).unwrap().pem()), Some(message));
         params.distinguished_name = rcgen::DistinguishedName::new();
         assert_eq!(config_error(params.self_signed(&pair).unwrap().pem()), None);
+        let exposed = flags.iter().cloned().chain([("listen-addr", "0.0.0.0:1".to_owned())]);
+        assert!(build_config(&Matches::from_values(exposed)).unwrap_err().contains("requires --trusted-ca-file"));
         assert!(config_error(pair.serialize_pem()).is_some_and(|message| message.contains("holds no certificate")));
     }
 

@@ -9,7 +9,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http::{HeaderMap, header};
 use http_body::Frame;
 use kelson::client::prefix_end;
-use kelson::proto::{Put, Record, etcdserverpb as pb};
+use kelson::proto::{Put, Record, etcdserverpb as pb, v3electionpb as election, v3lockpb as lock};
 use pb::request_op::Request;
 use pb::response_op::Response;
 use pb::watch_request::RequestUnion;
@@ -38,8 +38,10 @@ impl Namespace {
         self.0.is_empty()
     }
 
-    /// Returns the request and response rewriters for a gRPC method, or `None` if it needs none. As
-    /// in etcd's proxy, locks and elections are not rewritten.
+    /// Returns the request and response rewriters for a gRPC method, or `None` if it needs none.
+    ///
+    /// etcd's proxy leaves out locks and elections. They would then read and delete keys outside
+    /// the namespace, and not exclude a client library's lock of the same name.
     pub fn rewriters(&self, path: &str) -> Option<(RewriteFn, RewriteFn)> {
         match path {
             _ if self.0.is_empty() => None,
@@ -52,6 +54,16 @@ impl Namespace {
             "/etcdserverpb.Lease/LeaseTimeToLive" => {
                 Some(rewriter_pair::<pb::LeaseTimeToLiveRequest, pb::LeaseTimeToLiveResponse>())
             }
+            "/v3lockpb.Lock/Lock" => Some(rewriter_pair::<lock::LockRequest, lock::LockResponse>()),
+            "/v3lockpb.Lock/Unlock" => Some((rewrite_message::<lock::UnlockRequest>, UNCHANGED)),
+            "/v3electionpb.Election/Campaign" => {
+                Some(rewriter_pair::<election::CampaignRequest, election::CampaignResponse>())
+            }
+            "/v3electionpb.Election/Leader" | "/v3electionpb.Election/Observe" => {
+                Some(rewriter_pair::<election::LeaderRequest, election::LeaderResponse>())
+            }
+            "/v3electionpb.Election/Proclaim" => Some((rewrite_message::<election::ProclaimRequest>, UNCHANGED)),
+            "/v3electionpb.Election/Resign" => Some((rewrite_message::<election::ResignRequest>, UNCHANGED)),
             _ => None,
         }
     }
@@ -88,6 +100,10 @@ impl Namespace {
         }
     }
 
+    fn strip_key(&self, key: &[u8]) -> Bytes {
+        Bytes::copy_from_slice(key.strip_prefix(&self.0[..]).unwrap_or_default())
+    }
+
     /// Removes the prefix from a record's key.
     fn strip_prefix(&self, record: &mut Record) {
         let stripped = Record::put(Put {
@@ -117,6 +133,8 @@ fn rewrite_message<M: RewriteKeys>(namespace: &Namespace, encoded: Bytes) -> Res
     message.rewrite_keys(namespace);
     Ok(message.encode_to_vec())
 }
+
+const UNCHANGED: RewriteFn = |_, encoded| Ok(encoded.into());
 
 impl RewriteKeys for pb::RangeRequest {
     fn rewrite_keys(&mut self, namespace: &Namespace) {
@@ -219,6 +237,63 @@ impl RewriteKeys for pb::LeaseTimeToLiveResponse {
     fn rewrite_keys(&mut self, namespace: &Namespace) {
         let visible = self.keys.iter().filter_map(|key| key.strip_prefix(&namespace.0[..]));
         self.keys = visible.map(Bytes::copy_from_slice).collect();
+    }
+}
+
+impl RewriteKeys for lock::LockRequest {
+    fn rewrite_keys(&mut self, namespace: &Namespace) {
+        self.name = namespace.prefix_key(&self.name);
+    }
+}
+
+impl RewriteKeys for lock::LockResponse {
+    fn rewrite_keys(&mut self, namespace: &Namespace) {
+        self.key = namespace.strip_key(&self.key);
+    }
+}
+
+impl RewriteKeys for lock::UnlockRequest {
+    fn rewrite_keys(&mut self, namespace: &Namespace) {
+        namespace.prefix_range(&mut self.key, &mut Bytes::new());
+    }
+}
+
+impl RewriteKeys for election::CampaignRequest {
+    fn rewrite_keys(&mut self, namespace: &Namespace) {
+        self.name = namespace.prefix_key(&self.name);
+    }
+}
+
+impl RewriteKeys for election::CampaignResponse {
+    fn rewrite_keys(&mut self, namespace: &Namespace) {
+        if let Some(leader) = &mut self.leader {
+            leader.name = namespace.strip_key(&leader.name);
+            leader.key = namespace.strip_key(&leader.key);
+        }
+    }
+}
+
+impl RewriteKeys for election::LeaderRequest {
+    fn rewrite_keys(&mut self, namespace: &Namespace) {
+        self.name = namespace.prefix_key(&self.name);
+    }
+}
+
+impl RewriteKeys for election::LeaderResponse {
+    fn rewrite_keys(&mut self, namespace: &Namespace) {
+        self.kv.iter_mut().for_each(|record| namespace.strip_prefix(record));
+    }
+}
+
+impl RewriteKeys for election::ProclaimRequest {
+    fn rewrite_keys(&mut self, namespace: &Namespace) {
+        self.leader.iter_mut().for_each(|leader| namespace.prefix_range(&mut leader.key, &mut Bytes::new()));
+    }
+}
+
+impl RewriteKeys for election::ResignRequest {
+    fn rewrite_keys(&mut self, namespace: &Namespace) {
+        self.leader.iter_mut().for_each(|leader| namespace.prefix_range(&mut leader.key, &mut Bytes::new()));
     }
 }
 

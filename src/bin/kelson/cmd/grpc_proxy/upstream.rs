@@ -41,7 +41,11 @@ impl Upstream {
     pub fn new(config: &Config, endpoints: &str, keepalive: Keepalive) -> Result<Self, String> {
         let mut members = Vec::new();
         for endpoint in endpoints.split(',').map(str::trim).filter(|endpoint| !endpoint.is_empty()) {
-            members.push(Arc::new(Member::new(Remote::new(config, endpoint)?, keepalive)));
+            let remote = Remote::new(config, endpoint)?;
+            if !remote.is_tls() && (config.discovery.ca_file.is_some() || config.discovery.cert_file.is_some()) {
+                return Err(format!("--cacert and --cert do not apply to {endpoint}: use https://, or remove them"));
+            }
+            members.push(Arc::new(Member::new(remote, keepalive)));
         }
         if members.is_empty() {
             return Err("no endpoints found".into());
@@ -155,13 +159,17 @@ impl Upstream {
     }
 
     /// Replaces the endpoints with the client URLs of the started voters in `listed`. Calls stay on
-    /// `current` if it is still among them.
+    /// `current` if it is still among them. A proxy that uses only TLS skips plaintext URLs.
     fn update_members(&self, config: &Config, current: &Arc<Member>, listed: &[pb::Member]) -> Result<(), String> {
         let known = self.members.load_full();
+        let requires_tls = known.iter().all(|member| member.remote.is_tls());
         let mut members = Vec::new();
         let voters = listed.iter().filter(|member| !member.name.is_empty() && !member.is_learner);
         for url in voters.flat_map(|member| &member.client_ur_ls) {
             let remote = Remote::new(config, url)?;
+            if requires_tls && !remote.is_tls() {
+                continue;
+            }
             members.push(match known.iter().find(|member| member.remote.url == remote.url) {
                 Some(member) => member.clone(),
                 None => Arc::new(Member::new(remote, self.keepalive)),
@@ -189,6 +197,21 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
+
+    #[tokio::test]
+    async fn endpoint_synchronization_does_not_give_up_tls() {
+        let mut config = Config::default();
+        config.discovery.insecure_skip_tls_verify = true;
+        // Connections are lazy, so nothing is dialed.
+        let upstream = Upstream::new(&config, "https://a.test:1", Keepalive::default()).unwrap();
+        let client_ur_ls = vec!["http://b.test:1".into(), "https://b.test:2".into()];
+        let listed = [pb::Member { name: "b".into(), client_ur_ls, ..pb::Member::default() }];
+
+        upstream.update_members(&config, &upstream.member().0, &listed).unwrap();
+
+        let urls: Vec<_> = upstream.members.load().iter().map(|member| member.remote.url.to_string()).collect();
+        assert_eq!(urls, ["https://b.test:2"]);
+    }
 
     #[tokio::test]
     async fn failed_request_stream_causes_no_failover() {
