@@ -11,6 +11,7 @@ from support import DEPLOY, KELSON, Case, Command, kill, run, status
 
 PASSWORD = r"-n two words\t$HOME: ü "
 PROTECTED = {"ETCD_ROOT_PASSWORD": PASSWORD}
+ROOT = f"--user=root:{PASSWORD}"
 OPEN = {"ALLOW_NONE_AUTHENTICATION": "yes"}
 PUT = b'{"key":"YQ=="}'
 # The image's shell is BusyBox.
@@ -51,6 +52,11 @@ class Pod:
     def start(self, variables: dict[str, str]) -> None:
         self.process = self.case.start(self.script("run"), self.variables | variables)
 
+    def lose_volume(self) -> None:
+        kill(self.process)
+        shutil.rmtree(self.root / "bitnami/etcd")
+        (self.root / "bitnami/etcd").mkdir()
+
     def is_ready(self) -> bool:
         self.case.assertIsNone(self.process.poll(), self.case.log.read_text()[-2000:])
         return status(f"{self.url}/readyz") == 200
@@ -68,6 +74,13 @@ class Scripts(Case):
             pod.start(variables)
         self.wait_until(lambda: all(pod.is_ready() for pod in pods))
         return pods
+
+    def assert_refused(self, pod: Pod, variables: dict[str, str], message: str) -> None:
+        self.log.write_text("")
+        pod.start(variables)
+        self.wait_until(lambda: pod.process.poll() is not None or status(f"{pod.url}/readyz") == 200)
+        self.assertIn(message, self.log.read_text())
+        self.assertEqual(pod.process.poll(), 1)
 
     def assert_protected(self, pod: Pod, url: str | None = None) -> None:
         """Waits until root can log in. No anonymous write may succeed meanwhile."""
@@ -114,16 +127,128 @@ class Scripts(Case):
             pod.start(PROTECTED | leftover | {"KELSON_RESTORE_FROM": snapshot, "KELSON_RESTORE_AT": "2"})
         for pod in pods:
             self.assert_protected(pod)
-        self.assertIn("value", pods[2].ctl(f"--user=root:{PASSWORD}", "get", "key"))
+        self.assertIn("value", pods[2].ctl(ROOT, "get", "key"))
 
-    def test_password_is_set_again_after_a_run_without_one(self) -> None:
+    def test_every_start_applies_the_password_or_refuses(self) -> None:
         (pod,) = self.cluster(1, {"ETCD_ROOT_PASSWORD": "old"})
+        kill(pod.process)
+        self.assert_refused(pod, PROTECTED, "root has another password")
+        pod.start({"ETCD_ROOT_PASSWORD": "old"})
+        self.wait_until(pod.is_ready)
         pod.ctl("--user=root:old", "auth", "disable")
-        for variables in (OPEN, PROTECTED):
-            kill(pod.process)
-            pod.start(variables)
-            self.wait_until(pod.is_ready)
+        kill(pod.process)
+        pod.start(PROTECTED)
         self.assert_protected(pod)
+
+    def test_bitnamis_names_of_tls_settings_take_effect(self) -> None:
+        pod = Pod(self, "a")
+        for given, expected in {
+            "CLIENT_TRUSTED_CA_FILE": "ETCD_TRUSTED_CA_FILE",
+            "CLIENT_CERT_FILE": "ETCD_CERT_FILE",
+            "CLIENT_CERT_AUTH": "ETCD_CLIENT_CERT_AUTH",
+            "CLIENT_CLIENT_CERT_AUTH": "ETCD_CLIENT_CERT_AUTH",
+            "CLIENT_ALLOWED_HOSTNAME": "ETCD_CLIENT_CERT_ALLOWED_HOSTNAME",
+            "PEER_ALLOWED_CN": "ETCD_PEER_CERT_ALLOWED_CN",
+            "PEER_TRUSTED_CA_FILE": "ETCD_PEER_TRUSTED_CA_FILE",
+            "ENCRYPTION_KEY_FILE": "KELSON_ENCRYPTION_KEY_FILE",
+        }.items():
+            command = [*pod.script("entrypoint"), "env"]
+            for variables in ({f"ETCD_CFG_{given}": "x"}, {f"ETCD_CFG_{given}": "", expected: "x"}):
+                self.assertIn(f"{expected}=x", self.output(command, variables).splitlines())
+
+    def test_protection_that_would_be_ignored_is_refused(self) -> None:
+        pod = Pod(self, "a")
+        file = pod.root / "opt/bitnami/etcd/conf/etcd.yaml"
+        for variables, message in [
+            ({"ETCD_CFG_CLIENT_CA_FILE": "ca"}, "ETCD_CFG_CLIENT_CA_FILE is not a supported"),
+            ({"ETCD_CFG_CLIENT_CERT_AUTH": "false", "ETCD_CLIENT_CERT_AUTH": "true"}, "conflicts with"),
+            ({"ETCD_TRUSTED_CA_FILE_FILE": os.devnull}, "which is empty"),
+            ({"ETCD_ROOT_PASWORD": "secret"}, "ETCD_ROOT_PASWORD is ignored"),
+        ]:
+            self.assert_refused(pod, OPEN | variables, message)
+        direct = run([*pod.script("entrypoint"), "etcd", "--no-such-flag"], pod.variables | PROTECTED)
+        self.assertIn("ignores ETCD_ROOT_PASSWORD", direct.stdout)
+        file.with_name("etcd.conf.yml").write_text(json.dumps({"data-dir": str(pod.root / "data")}))
+        self.assert_refused(pod, OPEN, "etcd.conf.yml is ignored")
+        file.with_name("etcd.conf.yml").rename(file)
+        for name in ("ETCD_CFG_TRUSTED_CA_FILE", "ETCD_TRUSTED_CA_FILE", "KELSON_ENCRYPTION_KEY_FILE"):
+            self.assert_refused(pod, OPEN | {name: "x"}, f"{name} is ignored beside")
+        self.assert_refused(pod, OPEN | {"ETCD_CONFIG_FILE": "other"}, "exists too")
+
+    def test_password_is_set_through_the_mutual_tls_of_a_configuration_file(self) -> None:
+        pod, key, cert = Pod(self, "a"), str(self.root / "key"), str(self.root / "cert")
+        request = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=node -addext basicConstraints=CA:FALSE".split()
+        self.output([*request, "-keyout", key, "-out", cert])
+        pod.url = pod.url.replace("http", "https")
+        settings = {
+            "data-dir": f"{pod.root}/bitnami/etcd/data",
+            "self-heal": True,
+            "listen-peer-urls": pod.peer,
+            "listen-client-urls": pod.url,
+            "advertise-client-urls": pod.url,
+            "client-transport-security": {"cert-file": cert, "key-file": key, "trusted-ca-file": cert},
+        }
+        (pod.root / "opt/bitnami/etcd/conf/etcd.yaml").write_text(json.dumps(settings))
+        pod.start(PROTECTED | {"ETCD_TRUSTED_CA_FILE": cert})
+        client = [KELSON, "ctl", f"--endpoints={pod.url}", f"--cert={cert}", f"--key={key}"]
+        command = [*client, "--insecure-skip-tls-verify", "auth", "status"]
+        self.wait_until(lambda: "Authentication Status: true" in run(command).stdout)
+
+    def restored(self, size: int) -> tuple[list[Pod], dict[str, str]]:
+        """Starts a cluster from a snapshot, and writes to it. Returns the variables that restored it."""
+        source = Pod(self, "source")
+        source.start(OPEN)
+        self.wait_until(source.is_ready)
+        source.ctl("put", "key", "saved")
+        source.ctl("snapshot", "save", str(self.root / "first.db"))
+        kill(source.process)
+        variables = PROTECTED | {"ETCD_START_FROM_SNAPSHOT": "yes", "ETCD_INIT_SNAPSHOT_FILENAME": "first.db"}
+        variables["ETCD_INIT_SNAPSHOTS_DIR"] = str(self.root)
+        pods = self.cluster(size, variables)
+        self.assertIn("saved", pods[0].ctl(ROOT, "put", "--prev-kv", "key", "later"))
+        return pods, variables
+
+    def test_forgotten_first_snapshot_does_not_win_over_a_newer_one(self) -> None:
+        (pod,), variables = self.restored(1)
+        self.wait_until(lambda: pod.succeeds("snapshot", PROTECTED))
+        pod.lose_volume()
+        self.assert_refused(pod, variables | {"ETCD_DISASTER_RECOVERY": "yes"}, "is newer than")
+        backups = {"ETCD_DISASTER_RECOVERY": "yes", "KELSON_BACKUP_DIR": str(self.root / "backups")}
+        self.assert_refused(pod, PROTECTED | backups, "the continuous backups may be newer")
+        pod.start(PROTECTED | {"ETCD_DISASTER_RECOVERY": "yes"})
+        self.wait_until(pod.is_ready)
+        self.assertIn("later", pod.ctl(ROOT, "get", "key"))
+
+    def test_forgotten_first_snapshot_is_not_restored_while_the_others_are_down(self) -> None:
+        pods, variables = self.restored(3)
+        for pod in pods:
+            kill(pod.process)
+        pods[0].lose_volume()
+        pods[1].lose_volume()
+        self.log.write_text("")
+        pods[0].start(variables)
+        pods[1].start(variables)
+        self.wait_until(lambda: "waiting" in self.log.read_text())
+        self.assertFalse(pods[0].is_ready())
+        pods[2].start(variables)
+        self.wait_until(lambda: "waiting to join the cluster" in self.log.read_text())
+        for pod in pods:
+            kill(pod.process)
+            pod.start(variables | {"KELSON_RESTORE_FROM": "survivor", "KELSON_RESTORE_ID": "1"})
+        self.wait_until(lambda: all(pod.is_ready() for pod in pods))
+        self.assertIn("later", pods[0].ctl(ROOT, "get", "key"))
+
+    def test_forgotten_first_snapshot_does_not_hinder_a_running_cluster(self) -> None:
+        (first, second, _), variables = self.restored(3)
+        (self.root / "first.db").unlink()
+        first.lose_volume()
+        first.start(variables)
+        self.wait_until(first.is_ready)
+        kill(second.process)
+        grown = second.variables["ETCD_INITIAL_CLUSTER"] + f",p3=http://127.0.0.1:{self.port()}"
+        second.start(variables | {"ETCD_INITIAL_CLUSTER": grown})
+        self.wait_until(second.is_ready)
+        self.assertIn("later", first.ctl(ROOT, "get", "key"))
 
     def test_configuration_file_admits_no_client_before_the_password(self) -> None:
         for style in ("yaml", "json", "windows"):
@@ -197,6 +322,12 @@ class Scripts(Case):
         pod.start(OPEN | {"ETCD_DISASTER_RECOVERY": "yes"})
         self.wait_until(pod.is_ready)
         self.assertIn("sesame", pod.ctl("get", "a"))
+        self.wait_until(lambda: pod.succeeds("snapshot", {"ETCDCTL_ENDPOINTS": pod.url}))
+        (pod.root / "opt/bitnami/etcd/conf/etcd.yaml").unlink()
+        self.assertFalse(pod.succeeds("snapshot", {"ETCDCTL_ENDPOINTS": pod.url}), "a job without the key")
+        (snapshot,) = pod.snapshots.iterdir()
+        self.assertNotIn(b"sesame", snapshot.read_bytes())
+        self.assertEqual(snapshot.stat().st_mode & 0o777, 0o600)
 
     def test_snapshot_needs_a_quorum_and_prunes_only_its_own(self) -> None:
         first, second, pod = self.cluster(3, OPEN)

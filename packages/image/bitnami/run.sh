@@ -8,27 +8,28 @@ if [ -z "${ETCD_ROOT_PASSWORD:-}" ] && ! is_yes "${ALLOW_NONE_AUTHENTICATION:-}"
   fail "set ETCD_ROOT_PASSWORD, or ALLOW_NONE_AUTHENTICATION=yes to let everybody in"
 fi
 
-configuration=/opt/bitnami/etcd/conf/etcd.yaml
-[ -f "$configuration" ] || configuration=${ETCD_CONFIG_FILE:-}
-if [ -n "$configuration" ]; then
-  # A restore must use the directory and the keys that the server will. The server decides whether it can start.
-  settings=$(kelson check-config --print "--config-file=$configuration") || [ -n "$settings" ]
-  setting() { printf '%s\n' "$settings" | sed -n "s/^  --$1=//p"; }
-  ETCD_DATA_DIR=$(setting data-dir) KELSON_ENCRYPTION_KEY_FILE=$(setting encryption-key-file) KELSON_ENCRYPTION_KMS=$(setting encryption-kms)
-  export KELSON_ENCRYPTION_KEY_FILE KELSON_ENCRYPTION_KMS
+if [ -z "${ETCD_ROOT_PASSWORD:-}" ]; then
+  for name in $(variables '^(ETCD|KELSON)_.*(ROOT_?P[AW]|PASSWORD|PASSWD)'); do
+    eval "value=\$$name"
+    case $name:$value in *: | *DISCOVERY* | *RESTORE*) ;; *) fail "$name is ignored: use ETCD_ROOT_PASSWORD, or remove it" ;; esac
+  done
 fi
+for file in /opt/bitnami/etcd/conf/*.y*ml /opt/bitnami/etcd/conf/*.conf /opt/bitnami/etcd/conf/*.json; do
+  [ -n "$configuration" ] || [ ! -e "$file" ] || fail "$file is ignored: name it etcd.yaml, or set ETCD_CONFIG_FILE"
+done
+umask 077
+read_configuration
 
 # restore FILE: makes this member's data of a snapshot.
 restore() {
-  [ -r "$1" ] || fail "there is no snapshot $1: mount its directory, and name it in ETCD_INIT_SNAPSHOT_FILENAME"
-  set -- snapshot restore "$1" "--data-dir=$ETCD_DATA_DIR"
+  set -- restore "$1" "--data-dir=$ETCD_DATA_DIR"
   if [ -n "${ETCD_INITIAL_CLUSTER:-}" ]; then
     set -- "$@" "--name=$ETCD_NAME" "--initial-cluster=$ETCD_INITIAL_CLUSTER" \
       "--initial-advertise-peer-urls=$ETCD_INITIAL_ADVERTISE_PEER_URLS" "--initial-cluster-token=${ETCD_INITIAL_CLUSTER_TOKEN:-etcd-cluster}"
   fi
   # The directory is a volume's and cannot be made anew.
   rmdir "$ETCD_DATA_DIR" 2>/dev/null || true
-  kelson "$@"
+  snapshot "$@"
 }
 
 # Succeeds if a running member knows this one by name, which it does only after this one has served.
@@ -45,37 +46,75 @@ has_served() (
   exit 1
 )
 
+# rejoin REASON: makes a member without data rejoin its cluster, and never bootstrap another.
+rejoin() {
+  if ! is_yes "${KELSON_SELF_HEAL:-}" || [ -n "$configuration" ]; then
+    fail "this member has no data, but $1. If others still serve: remove this member, add it again, and start it with" \
+      "ETCD_INITIAL_CLUSTER_STATE=existing (initialClusterState of the chart). If all data are lost: start all with KELSON_RESTORE_FROM=FILE" \
+      "and a new KELSON_RESTORE_ID"
+  fi
+  echo "rejoining the cluster, because $1. If all data are lost, start all members with KELSON_RESTORE_FROM=FILE" \
+    "and a new KELSON_RESTORE_ID" >&2
+  export ETCD_INITIAL_CLUSTER_STATE=existing
+}
+
+# revision FILE: prints the revision of a snapshot.
+revision() {
+  summary=$(snapshot status "$1" --write-out=json) || fail "cannot compare $first with $newest"
+  echo "$summary" | sed 's/.*"revision":\([0-9]*\).*/\1/'
+}
+
+# Succeeds if snapshot.sh has saved a later state than that of ETCD_INIT_SNAPSHOT_FILENAME.
+is_outdated() {
+  [ -n "$newest" ] || return 1
+  [ -e "$first" ] || return 0
+  later=$(revision "$newest") && earlier=$(revision "$first") || exit 1
+  [ "$later" -gt "$earlier" ]
+}
+
+first=${ETCD_INIT_SNAPSHOTS_DIR:-/init-snapshot}/${ETCD_INIT_SNAPSHOT_FILENAME:-}
+# Holds the name of the snapshot that the server was told to restore. A restart in the middle of the restore needs the same setting.
+restore_record=/bitnami/etcd/.restore-from
 # A member that only waited for its peers has no data, and must not prevent a restore.
 if is_yes "${ETCD_START_FROM_SNAPSHOT:-}" && [ "$(ls -A "$ETCD_DATA_DIR/member" 2>/dev/null)" = self-heal ]; then
   rm -r "$ETCD_DATA_DIR/member"
 fi
-# New data know no password yet.
-[ -d "$ETCD_DATA_DIR/member" ] || rm -f "$is_protected"
-# Authentication may be disabled during a run without a password.
-[ -n "${ETCD_ROOT_PASSWORD:-}" ] || rm -f "$is_protected"
 # A lone member has nobody to join.
-case ${ETCD_INITIAL_CLUSTER:-} in *,*) state=${ETCD_INITIAL_CLUSTER_STATE:-new} ;; *) state=new ;; esac
+case ${ETCD_INITIAL_CLUSTER:-} in *,*) is_cluster=yes state=${ETCD_INITIAL_CLUSTER_STATE:-new} ;; *) is_cluster=no state=new ;; esac
 if [ -n "${KELSON_RESTORE_FROM:-}" ]; then
-  # The server restores by itself, possibly to a state without a password.
-  rm -f "$is_protected"
+  # The server restores by itself.
+  rm -f "$restore_record"
 elif [ ! -d "$ETCD_DATA_DIR/member" ] && [ "$state" = new ]; then
+  rm -f "$restore_record"
   newest=$(list_snapshots 2>/dev/null | head -n 1)
-  if is_yes "${ETCD_START_FROM_SNAPSHOT:-}" && is_yes "${KELSON_SELF_HEAL:-}" && has_served; then
-    echo "ignoring ETCD_START_FROM_SNAPSHOT, because this member's cluster is running; to restore it, stop all members first" >&2
-    export ETCD_INITIAL_CLUSTER_STATE=existing
-  elif is_yes "${ETCD_START_FROM_SNAPSHOT:-}"; then
-    restore "${ETCD_INIT_SNAPSHOTS_DIR:-/init-snapshot}/${ETCD_INIT_SNAPSHOT_FILENAME:-}"
+  if is_yes "${ETCD_START_FROM_SNAPSHOT:-}"; then
+    [ -n "${ETCD_INIT_SNAPSHOT_FILENAME:-}" ] || fail "ETCD_START_FROM_SNAPSHOT needs ETCD_INIT_SNAPSHOT_FILENAME"
+    if has_served; then
+      rejoin "its cluster is running"
+    elif is_outdated; then
+      is_yes $is_cluster || fail "$newest is newer than $first: unset ETCD_START_FROM_SNAPSHOT and set ETCD_DISASTER_RECOVERY=yes," \
+        "or discard the later writes with KELSON_RESTORE_FROM=$first"
+      rejoin "$newest is newer than $first"
+    elif [ -z "$configuration" ]; then
+      # Unlike a local restore, the server waits for the other members, and refuses if they or the backups have later writes.
+      echo "$first" >"$restore_record"
+    else
+      ! is_yes $is_cluster || fail "a cluster with a configuration file needs restore-from in that file, not ETCD_START_FROM_SNAPSHOT"
+      restore "$first"
+    fi
   elif is_yes "${ETCD_DISASTER_RECOVERY:-}" && [ -n "$newest" ]; then
-    case ${ETCD_INITIAL_CLUSTER:-} in
-    # Others may have gone on since then, and one that came back from the past would fork the cluster.
-    *,*) is_yes "${KELSON_SELF_HEAL:-}" || fail "this member has no data, but there is $newest. If others still serve: remove this member, add it again, and start it with" \
-      "ETCD_INITIAL_CLUSTER_STATE=existing (initialClusterState of the chart)." \
-      "If all data are lost: start all with ETCD_START_FROM_SNAPSHOT=yes, ETCD_INIT_SNAPSHOTS_DIR and ETCD_INIT_SNAPSHOT_FILENAME"
-      # The snapshot shows that a cluster existed, so rejoin it and never bootstrap an empty one.
-      export ETCD_INITIAL_CLUSTER_STATE=existing ;;
-    *) restore "$newest" ;;
-    esac
+    # The other members and continuous backups may have later writes.
+    if is_yes $is_cluster; then
+      rejoin "there is $newest"
+    elif [ -z "${KELSON_BACKUP_DIR:-}${KELSON_BACKUP_URL:-}" ]; then
+      restore "$newest"
+    else
+      fail "the continuous backups may be newer than $newest: unset ETCD_DISASTER_RECOVERY, and use --restore-when-empty or --restore-from"
+    fi
   fi
+fi
+if is_yes "${ETCD_START_FROM_SNAPSHOT:-}" && [ "$(cat "$restore_record" 2>/dev/null)" = "$first" ]; then
+  export KELSON_RESTORE_FROM="$first"
 fi
 
 unset ETCD_CONFIG_FILE ETCDCTL_ENDPOINTS
@@ -95,14 +134,11 @@ serve_confined() {
   unset ETCD_LISTEN_CLIENT_HTTP_URLS ETCD_LISTEN_METRICS_URLS
   if [ -n "$configuration" ]; then
     # A file makes the server ignore variables. A merge key overrides its listeners, in block style and in JSON.
-    (
-      umask 077
-      {
-        echo '<<:'
-        sed -e "1s/^$bom//" -e '/^%/d' -e 's/^---//' -e 's/^\.\.\.//' -e 's/^/  /' "$configuration"
-        printf '\n%s: "%s"' listen-client-urls "$ETCD_LISTEN_CLIENT_URLS" listen-client-http-urls '' listen-metrics-urls ''
-      } >"$confined_configuration"
-    )
+    {
+      echo '<<:'
+      sed -e "1s/^$bom//" -e '/^%/d' -e 's/^---//' -e 's/^\.\.\.//' -e 's/^/  /' "$configuration"
+      printf '\n%s: "%s"' listen-client-urls "$ETCD_LISTEN_CLIENT_URLS" listen-client-http-urls '' listen-metrics-urls ''
+    } >"$confined_configuration"
     configuration=$confined_configuration
   fi
   serve
@@ -113,11 +149,14 @@ set_password() {
   printf '%s\n' "$ETCD_ROOT_PASSWORD" "$ETCD_ROOT_PASSWORD" | ctl user "$1" root >/dev/null
 }
 
-# Nobody else is let in before there is a password. Any member may set it, because a rolling update starts with the last.
-if [ -n "${ETCD_ROOT_PASSWORD:-}" ] && [ ! -e "$is_protected" ]; then
+# No client is let in before root has the password. Every start checks that, because the data may have been replaced, or authentication
+# disabled. Any member may set the password, because a rolling update starts with the last.
+rm -f "$is_protected"
+if [ -n "${ETCD_ROOT_PASSWORD:-}" ]; then
   outside=$ETCD_LISTEN_CLIENT_URLS
-  port=${outside%%,*}
-  ETCD_LISTEN_CLIENT_URLS=${outside%%://*}://127.0.0.1:${port##*:}
+  ETCD_LISTEN_CLIENT_URLS=$(echo "$outside" | tr , '\n' | sed -n 's|^ *\(https*://\).*:|\1127.0.0.1:|p' | awk '!seen[$0]++' | tr '\n' ,)
+  ETCD_LISTEN_CLIENT_URLS=${ETCD_LISTEN_CLIENT_URLS%,}
+  [ -n "$ETCD_LISTEN_CLIENT_URLS" ] || fail "ETCD_ROOT_PASSWORD needs an http or https URL in ETCD_LISTEN_CLIENT_URLS"
   confined_configuration=/bitnami/etcd/.first-start.yaml
   (serve_confined) &
   server=$!
@@ -125,7 +164,15 @@ if [ -n "${ETCD_ROOT_PASSWORD:-}" ] && [ ! -e "$is_protected" ]; then
   while :; do
     kill -0 $server 2>/dev/null || fail "the server ended before root had a password"
     case $(ctl auth status 2>/dev/null) in
-    *'Authentication Status: true'*) break ;;
+    *'Authentication Status: true'*)
+      response=$(as_root auth status 2>&1) && break
+      case $response in *'authentication failed'*)
+        kill $server
+        wait $server || true
+        fail "root has another password than ETCD_ROOT_PASSWORD: set the variable to the current one." \
+          "To change it, run etcdctl user passwd root first" ;;
+      esac
+      sleep 1 ;;
     *'Authentication Status: false'*)
       # The user may exist already, with another password.
       { set_password add || set_password passwd; } && ctl user grant-role root root && ctl auth enable || sleep 1 ;;

@@ -2,6 +2,8 @@
 # Saves a snapshot as db-TIME into $ETCD_SNAPSHOTS_DIR, and keeps the newest $ETCD_SNAPSHOT_HISTORY_LIMIT.
 set -eu
 . /opt/bitnami/scripts/etcd/env.sh
+umask 077
+read_configuration
 limit=${ETCD_SNAPSHOT_HISTORY_LIMIT:-1}
 case $limit in 0* | *[!0-9]*) fail "ETCD_SNAPSHOT_HISTORY_LIMIT is $limit; expected a number from 1" ;; esac
 mkdir -p "$snapshots"
@@ -10,12 +12,8 @@ new=db-$(date -u +%Y-%m-%d_%H-%M-%S)
 # A member without a quorum may be far behind. Its snapshot must not replace a newer one.
 save() {
   as_root member list --consistency=l >/dev/null || return
-  if [ -n "${KELSON_ENCRYPTION_KEY_FILE:-}${KELSON_ENCRYPTION_KMS:-}" ]; then
-    # etcdctl cannot encrypt.
-    (tool="kelson snapshot save" && as_root "$snapshots/$new")
-  else
-    as_root snapshot save "$snapshots/$new"
-  fi
+  # Without a key, this command refuses an encrypted member.
+  (tool="snapshot save" && as_root "$snapshots/$new")
 }
 
 fallbacks=${SNAPSHOT_FALLBACK_ENDPOINTS:-},
