@@ -25,16 +25,8 @@ spec:
       containers:
         - name: kelson
           image: kelson
-          command:
-            - etcd
-            - --name=$(NAME)
-            - --self-heal
-            - --data-dir=/var/lib/etcd/data
-            - --initial-cluster=kelson-0=http://kelson-0.kelson-members:2380,kelson-1=http://kelson-1.kelson-members:2380,kelson-2=http://kelson-2.kelson-members:2380
-            - --initial-advertise-peer-urls=http://$(NAME).kelson-members:2380
-            - --listen-peer-urls=http://0.0.0.0:2380
-            - --advertise-client-urls=http://$(NAME).kelson-members.$(NAMESPACE).svc:2379
-            - --listen-client-urls=http://0.0.0.0:2379
+          # This script sets the root password before it lets clients in.
+          command: [/opt/bitnami/scripts/etcd/run.sh]
           env:
             - name: NAME
               valueFrom:
@@ -42,6 +34,16 @@ spec:
             - name: NAMESPACE
               valueFrom:
                 fieldRef: {fieldPath: metadata.namespace}
+            - {name: ETCD_NAME, value: $(NAME)}
+            - {name: ETCD_DATA_DIR, value: /bitnami/etcd/data}
+            - {name: ETCD_ROOT_PASSWORD_FILE, value: /opt/bitnami/etcd/secrets/password}
+            - {name: KELSON_SELF_HEAL, value: "true"}
+            - name: ETCD_INITIAL_CLUSTER
+              value: kelson-0=http://kelson-0.kelson-members:2380,kelson-1=http://kelson-1.kelson-members:2380,kelson-2=http://kelson-2.kelson-members:2380
+            - {name: ETCD_INITIAL_ADVERTISE_PEER_URLS, value: "http://$(NAME).kelson-members:2380"}
+            - {name: ETCD_LISTEN_PEER_URLS, value: "http://0.0.0.0:2380"}
+            - {name: ETCD_ADVERTISE_CLIENT_URLS, value: "http://$(NAME).kelson-members.$(NAMESPACE).svc:2379"}
+            - {name: ETCD_LISTEN_CLIENT_URLS, value: "http://0.0.0.0:2379"}
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
@@ -67,7 +69,11 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           volumeMounts:
-            - {name: data, mountPath: /var/lib/etcd}
+            - {name: data, mountPath: /bitnami/etcd}
+            - {name: password, mountPath: /opt/bitnami/etcd/secrets, readOnly: true}
+      volumes:
+        - name: password
+          secret: {secretName: kelson-root}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -56,6 +56,39 @@ class Chart(ObjectsCase):
         self.assertEqual(selected(clients["from"][0]["podSelector"], objects), {"kelson-snapshotter"})
         self.assertNotIn({"port": 2380}, clients["ports"])
 
+    def test_peer_port_is_not_published_outside_the_cluster(self) -> None:
+        _, service = (one for one in render({"service.type": "LoadBalancer"}) if one["kind"] == "Service")
+        self.assertEqual([port["name"] for port in service["spec"]["ports"]], ["client"])
+
+    def test_snapshot_job_gets_the_encryption_key(self) -> None:
+        variable = {"name": "KELSON_ENCRYPTION_KEY_FILE", "value": "/keys/key"}
+        volume, mount = {"name": "keys", "secret": {"secretName": "keys"}}, {"name": "keys", "mountPath": "/keys"}
+        key = {"extraEnvVars": [variable], "extraVolumes": [volume], "extraVolumeMounts": [mount]}
+        job = pods(render(SNAPSHOTS | key))["kelson-snapshotter"]["spec"]
+        self.assertIn(variable, job["containers"][0]["env"])
+        self.assertIn(mount, job["containers"][0]["volumeMounts"])
+        self.assertIn(volume, job["volumes"])
+
+    def test_scaling_down_needs_the_removal_of_the_member(self) -> None:
+        def upgrade(replicas: int, annotations: dict[str, str]) -> None:
+            """Renders the chart with fixed responses in place of an API server's."""
+            shutil.copytree(CHART, self.root / "chart", dirs_exist_ok=True)
+            file = self.root / "chart/templates/validate.yaml"
+            text = file.read_text()
+            for call, response in {
+                'lookup "apps/v1" "StatefulSet" $namespace $name': {"spec": {"replicas": 3}},
+                'lookup "v1" "Pod" $namespace $pod': {"metadata": {"annotations": annotations}},
+            }.items():
+                text = text.replace(call, f"fromJson `{json.dumps(response)}`")
+            file.write_text(text)
+            render({"replicaCount": replicas}, path=self.root / "chart")
+
+        upgrade(3, {})
+        upgrade(4, {})
+        upgrade(2, {"kelson/removed": "true"})
+        with self.assertRaisesRegex(helm_python.HelmError, "kelson-2 as a dead voter"):
+            upgrade(2, {})
+
     def test_drain_is_possible_and_keeps_a_quorum(self) -> None:
         self.assertEqual([evictable(render({"replicaCount": n})) for n in range(1, 8)], [1, 1, 1, 1, 2, 2, 3])
         self.assertEqual(evictable(render({"replicaCount": 3, "pdb.maxUnavailable": 0})), 0)
@@ -127,6 +160,9 @@ class Chart(ObjectsCase):
             ("auth.peer.enableAuthentication", True, auto_tls),
             ("auth.peer.secureTransport", True, auto_tls | file),
             ("autoCompactionRetention", "1h", file),
+            ("auth.rbac.create", True, {"command": ["etcd"]}),
+            ("extraEnvVars", [{"name": "ETCD_CLIENT_CERT_AUTH", "value": "false"}], EVERYTHING),
+            ("disasterRecovery.enabled", True, {"extraEnvVars": [{"name": "KELSON_ENCRYPTION_KMS", "value": "x"}]}),
             ("replicaCount", 3, file),
             ("podManagementPolicy", "OrderedReady", {"replicaCount": 3}),
             ("podLabels", {"app.kubernetes.io/component": "db"}, {}),

@@ -2,10 +2,11 @@
 
 import os
 import shutil
+from pathlib import Path
 
 import kubernetes_validate
 import yaml
-from objects import ObjectsCase, evictable
+from objects import ObjectsCase, evictable, find, selected
 from support import DEPLOY, KELSON, Case, run, status
 
 
@@ -25,7 +26,15 @@ class Kustomization(ObjectsCase):
         self.assertEqual(evictable(self.objects), 1)
 
     def test_kelson_accepts_the_settings(self) -> None:
-        self.check_config(self.objects)
+        secret = {"kind": "Secret", "metadata": {"name": "kelson-root"}, "data": {"password": "c2VjcmV0"}}
+        variables = self.check_config([*self.objects, secret])
+        self.assertEqual(Path(variables["ETCD_ROOT_PASSWORD_FILE"]).read_text(), "secret")
+
+    def test_only_members_and_labelled_clients_are_admitted(self) -> None:
+        members, clients = find(self.objects, "NetworkPolicy")["spec"]["ingress"]
+        self.assertEqual(selected(members["from"][0]["podSelector"], self.objects), {"kelson"})
+        label = {"key": "kelson-client", "operator": "In", "values": ["true"]}
+        self.assertEqual(clients, {"ports": [{"port": 2379}], "from": [{"podSelector": {"matchExpressions": [label]}}]})
 
 
 class Kubeadm(Case):

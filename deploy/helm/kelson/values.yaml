@@ -35,7 +35,7 @@ auth:
     create: true
     # Where create is false: everybody gets in.
     allowNoneAuthentication: true
-    # Random, and kept over upgrades.
+    # Random, and kept over upgrades and reinstalls. Set it or existingSecret if you render with `helm template`, as Argo CD does.
     # To change it later, run `etcdctl user passwd root` first. Quote a password that looks like a number.
     rootPassword: ""
     # Overrides rootPassword.
@@ -80,7 +80,7 @@ selfHeal: true
 logLevel: info
 # An etcd.yaml, which is then read instead of every variable.
 configuration: ""
-# Overrides configuration. Both are for a single member.
+# A ConfigMap with the key etcd.yaml. Overrides configuration. Both are for a single member.
 existingConfigmap: ""
 extraEnvVars: []
 extraEnvVarsCM: ""
@@ -198,7 +198,7 @@ persistence:
 
 networkPolicy:
   enabled: true
-  # Clients need no label.
+  # Any Pod can reach the client port. With false, only those labelled FULLNAME-client=true can.
   allowExternal: true
   extraIngress: []
 
@@ -232,7 +232,7 @@ startFromSnapshot:
   snapshotFilename: ""
 
 # Snapshots on a volume, now and then. For every second of the past, see `kelson backup --help`.
-# These snapshots are not encrypted, even if the members are.
+# If the members have an encryption key file, the Job encrypts with it.
 disasterRecovery:
   enabled: false
   cronjob:

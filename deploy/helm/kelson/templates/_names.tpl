@@ -150,6 +150,33 @@ imagePullSecrets:
 {{- end }}
 {{- end }}
 
+{{- define "kelson.envFrom" -}}
+{{- if or .Values.extraEnvVarsCM .Values.extraEnvVarsSecret }}
+envFrom:
+  {{- with .Values.extraEnvVarsCM }}
+  - configMapRef: {name: {{ tpl . $ | quote }}}
+  {{- end }}
+  {{- with .Values.extraEnvVarsSecret }}
+  - secretRef: {name: {{ tpl . $ | quote }}}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The members' encryption settings in extraEnvVars and configuration, as a list of variables under the key env. */}}
+{{- define "kelson.encryptionVariables" -}}
+{{- $variables := list }}
+{{- range include "kelson.yaml" (list $ .Values.extraEnvVars) | fromYamlArray }}
+{{- if regexMatch "^(KELSON|ETCD_KELSON|ETCD_CFG)_ENCRYPTION_(KEY_FILE|KMS)$" .name }}{{ $variables = append $variables . }}{{ end }}
+{{- end }}
+{{- $file := include "kelson.yaml" (list $ .Values.configuration) | fromYaml }}
+{{- range $key := list "encryption-key-file" "encryption-kms" }}
+{{- with get $file $key }}
+{{- $variables = append $variables (dict "name" (print "KELSON_" (upper $key | replace "-" "_")) "value" .) }}
+{{- end }}
+{{- end }}
+{{- toYaml (dict "env" $variables) }}
+{{- end }}
+
 {{/* Whether certificates come from a secret: (list $ "client"), true or nothing. */}}
 {{- define "kelson.hasCertificates" -}}
 {{- $tls := index (index . 0).Values.auth (index . 1) -}}

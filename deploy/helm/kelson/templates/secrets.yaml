@@ -4,7 +4,8 @@
 {{- $old := dig "data" (include "kelson.passwordKey" .) "" (lookup "v1" "Secret" $namespace $name) }}
 apiVersion: v1
 kind: Secret
-metadata: {{- include "kelson.metadata" (list . "") | nindent 2 }}
+# The volumes outlive the release, and need their password.
+metadata: {{- include "kelson.metadata" (list . "" (dict "helm.sh/resource-policy" "keep")) | nindent 2 }}
 data:
   {{ include "kelson.passwordKey" . | quote }}: {{ .Values.auth.rbac.rootPassword | default (b64dec $old) | default (randAlphaNum 20) | b64enc | quote }}
 {{- end }}

@@ -16,7 +16,7 @@ spec:
     {{- end }}
 {{- if .Values.service.enabled }}
 ---
-# One address for clients.
+# One address for clients. It publishes the peer port outside the cluster only if service.nodePorts.peer is set.
 apiVersion: v1
 kind: Service
 metadata: {{- include "kelson.metadata" (list . "" .Values.service.annotations) | nindent 2 }}
@@ -39,7 +39,9 @@ spec:
   {{- end }}
   ports:
     {{- range $port := list "client" "peer" "metrics" }}
-    {{- if or (ne $port "metrics") $.Values.metrics.useSeparateEndpoint }}
+    {{- $isInternal := and (eq $service.type "ClusterIP") (not $service.externalIPs) }}
+    {{- $isServed := dict "client" true "peer" (or $isInternal $service.nodePorts.peer) "metrics" $.Values.metrics.useSeparateEndpoint }}
+    {{- if get $isServed $port }}
     - name: {{ $port }}
       port: {{ index $service.ports $port }}
       targetPort: {{ $port }}

@@ -1,5 +1,18 @@
 {{- with .Values.disasterRecovery }}
 {{- if .enabled }}
+{{- /* The snapshots of encrypted members need their key. The Job gets the extra volumes that can hold it. */}}
+{{- $encryption := (include "kelson.encryptionVariables" $ | fromYaml).env }}
+{{- $keyVolumes := dict }}
+{{- if or $encryption $.Values.extraEnvVarsCM $.Values.extraEnvVarsSecret }}
+{{- range include "kelson.yaml" (list $ $.Values.extraVolumes) | fromYamlArray }}
+{{- if or .secret .projected .csi }}{{ $_ := set $keyVolumes .name . }}{{ end }}
+{{- end }}
+{{- end }}
+{{- range $encryption }}
+{{- if or (hasSuffix "_KMS" .name) (not $keyVolumes) }}
+{{- fail "disasterRecovery.enabled needs the encryption key in a secret, projected or csi volume of extraVolumes; otherwise use KELSON_BACKUP_URL" }}
+{{- end }}
+{{- end }}
 apiVersion: batch/v1
 kind: CronJob
 metadata: {{- include "kelson.customMetadata" (dict "top" $ "name" (include "kelson.snapshotJob" $)) | nindent 2 }}
@@ -51,6 +64,10 @@ spec:
                 {{- if $.Values.auth.rbac.create }}
                 - {name: ETCD_ROOT_PASSWORD_FILE, value: /opt/bitnami/etcd/secrets/{{ include "kelson.passwordKey" $ }}}
                 {{- end }}
+                {{- with $encryption }}
+                {{- toYaml . | nindent 16 }}
+                {{- end }}
+              {{- include "kelson.envFrom" $ | indent 14 }}
               {{- with .cronjob.resources }}
               resources: {{- toYaml . | nindent 16 }}
               {{- end }}
@@ -62,7 +79,15 @@ spec:
                 {{- if include "kelson.hasCertificates" (list $ "client") }}
                 - {name: client-certificates, mountPath: /opt/bitnami/etcd/certs/client, readOnly: true}
                 {{- end }}
+                {{- range include "kelson.yaml" (list $ $.Values.extraVolumeMounts) | fromYamlArray }}
+                {{- if hasKey $keyVolumes .name }}
+                - {{ toJson . }}
+                {{- end }}
+                {{- end }}
           volumes:
+            {{- range $keyVolumes }}
+            - {{ toJson . }}
+            {{- end }}
             - name: snapshots
               persistentVolumeClaim:
                 claimName: {{ include "kelson.snapshotClaim" $ | quote }}

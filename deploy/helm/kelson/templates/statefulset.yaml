@@ -136,15 +136,7 @@ spec:
             {{- with .Values.extraEnvVars }}
             {{- include "kelson.yaml" (list $ .) | nindent 12 }}
             {{- end }}
-          {{- if or .Values.extraEnvVarsCM .Values.extraEnvVarsSecret }}
-          envFrom:
-            {{- with .Values.extraEnvVarsCM }}
-            - configMapRef: {name: {{ tpl . $ | quote }}}
-            {{- end }}
-            {{- with .Values.extraEnvVarsSecret }}
-            - secretRef: {name: {{ tpl . $ | quote }}}
-            {{- end }}
-          {{- end }}
+          {{- include "kelson.envFrom" . | indent 10 }}
           ports:
             - {name: client, containerPort: {{ .Values.containerPorts.client }}}
             - {name: peer, containerPort: {{ .Values.containerPorts.peer }}}

@@ -12,6 +12,37 @@
 {{- fail "podManagementPolicy must be Parallel for more than one replica, because the first Pod is not ready without a quorum" }}
 {{- end }}
 
+{{/* A Pod that is scaled away stays a voter. The annotation ends with its Pod, so it confirms one removal. */}}
+{{- $name := include "kelson.fullname" . }}
+{{- $namespace := include "kelson.namespace" . }}
+{{- range untilStep (int .Values.replicaCount) (lookup "apps/v1" "StatefulSet" $namespace $name | dig "spec" "replicas" 0 | int) 1 }}
+{{- $pod := printf "%s-%d" $name . }}
+{{- if ne (lookup "v1" "Pod" $namespace $pod | dig "metadata" "annotations" "kelson/removed" "") "true" }}
+{{- fail (printf "lowering replicaCount would leave %s as a dead voter: run etcdctl member remove for it, then kubectl annotate -n %s pod %s kelson/removed=true" $pod $namespace $pod) }}
+{{- end }}
+{{- end }}
+
+{{- $command := concat .Values.command .Values.args | toJson }}
+{{- if and (or .Values.command .Values.args) (not (contains "/opt/bitnami/scripts/etcd/run.sh" $command)) }}
+{{- range $field, $isSet := dict "auth.rbac.create" .Values.auth.rbac.create "startFromSnapshot.enabled" .Values.startFromSnapshot.enabled }}
+{{- if $isSet }}
+{{- fail (printf "%s has no effect unless command or args runs /opt/bitnami/scripts/etcd/run.sh" $field) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* A later variable would replace the chart's own without an error. */}}
+{{- $own := list }}
+{{- range $side, $prefix := dict "client" "ETCD_" "peer" "ETCD_PEER_" }}
+{{- $own = concat $own (include "kelson.tlsVariables" (list $ $side $prefix) | fromYamlArray | default list) }}
+{{- end }}
+{{- if .Values.auth.rbac.create }}{{ $own = append $own (dict "name" "ETCD_ROOT_PASSWORD_FILE") }}{{ end }}
+{{- range $extra := include "kelson.yaml" (list $ .Values.extraEnvVars) | fromYamlArray }}
+{{- range $own }}
+{{- if eq .name $extra.name }}{{ fail (printf "extraEnvVars cannot replace %s, which auth sets" .name) }}{{ end }}
+{{- end }}
+{{- end }}
+
 {{- range $field := list "commonLabels" "podLabels" }}
 {{- $labels := include "kelson.stringMap" (list $ (index $.Values $field)) | fromYaml }}
 {{- range $key, $value := include "kelson.selector" $ | fromYaml }}
@@ -42,8 +73,8 @@
 {{- fail (printf "configuration replaces auth.%s.secureTransport, so it needs an https URL in listen-%s-urls" $side $side) }}
 {{- end }}
 {{- $block := get $file (printf "%s-transport-security" $side) | default dict }}
-{{- if and $tls.enableAuthentication (not (get $block "trusted-ca-file")) }}
-{{- fail (printf "configuration replaces auth.%s.enableAuthentication, so it needs %s-transport-security.trusted-ca-file" $side $side) }}
+{{- if and $tls.enableAuthentication (not (and (get $block "trusted-ca-file") (get $block "client-cert-auth"))) }}
+{{- fail (printf "configuration replaces auth.%s.enableAuthentication, so it needs trusted-ca-file and client-cert-auth in %s-transport-security" $side $side) }}
 {{- end }}
 {{- end }}
 {{- end }}
