@@ -177,8 +177,8 @@ class Scripts(Case):
 
     def test_password_is_set_through_the_mutual_tls_of_a_configuration_file(self) -> None:
         pod, key, cert = Pod(self, "a"), str(self.root / "key"), str(self.root / "cert")
-        request = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=node -addext basicConstraints=CA:FALSE".split()
-        self.output([*request, "-keyout", key, "-out", cert])
+        request = ["openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", "/CN=node"]
+        self.output([*request, "-addext", "basicConstraints=CA:FALSE", "-keyout", key, "-out", cert])
         pod.url = pod.url.replace("http", "https")
         settings = {
             "data-dir": f"{pod.root}/bitnami/etcd/data",
