@@ -116,6 +116,26 @@ pub async fn reject_other_history(config: &Config, disk: &dyn Disk, dial: &Arc<d
     Err(if was_forced_out { Error::Removed(format!("{REMOVED}: {message}")) } else { Error::Recovery(message) })
 }
 
+/// Rejects a cluster of one that a restore has made without this member's flags, if those list other
+/// members. Each of them may have been restored in the same way.
+///
+/// # Errors
+/// [`Error::Recovery`].
+pub fn reject_split_restore(config: &Config, opened: &MemberStorage) -> Result<(), Error> {
+    let members: Vec<_> = opened.applied_state.membership.nodes().collect();
+    let own_urls = url_strings(&config.initial_advertise_peer_urls);
+    let is_unnamed = matches!(members[..], [(_, only)] if !only.peer_urls.iter().any(|url| own_urls.contains(url)));
+    if is_unnamed && other_peer_urls(config).next().is_some() {
+        return Err(Error::Recovery(
+            "this member was restored as a cluster of one, but --initial-cluster lists others, so each of them could \
+             become a separate cluster. Restore every member again, with its --name, its --initial-advertise-peer-urls \
+             and the whole --initial-cluster. To run it alone, list only this member in --initial-cluster"
+                .to_owned(),
+        ));
+    }
+    Ok(())
+}
+
 /// Rejects a member without a key setting if every other voter responds that it encrypts its data.
 /// Ends at the first one that does not.
 ///

@@ -218,6 +218,9 @@ impl Start {
     async fn gather_for_member(&mut self, storage: &MemberStorage, overrides: &Overrides) -> Result<(), Error> {
         let (config, restore) = (&self.config, Setting::of(self.config.startup()));
         let was_restored = storage.data_dir.as_ref().map_or(Ok(false), |dir| dir.was_restored())?;
+        if was_restored {
+            cluster_guards::reject_split_restore(config, storage)?;
+        }
         let is_new_in_memory = storage.data_dir.is_none() && overrides.ids.is_none();
         let objection = match (&self.backups, restore) {
             (Some(store), _) if is_new_in_memory && identity::other_peer_urls(config).next().is_none() => {

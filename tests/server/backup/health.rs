@@ -77,16 +77,17 @@ async fn restore_times_survive_a_leader_change_during_an_outage() {
     let scratch = tempfile::tempdir().unwrap();
     let (backups, away) = (scratch.path().join("backups"), scratch.path().join("away"));
     let mut cluster = start(3, fast_backups(&backups, LONG_INTERVAL)).await;
-    let mut last = cluster.client().put("key", "").await.unwrap();
-    wait_for_backup_by_any(&cluster, last).await;
+    wait_for_backup_by_any(&cluster, cluster.client().put("key", "").await.unwrap()).await;
     fs::rename(&backups, &away).unwrap();
     fs::write(&backups, "").unwrap();
     let mut times = Vec::new();
     for _ in 0..20 {
-        last = cluster.client().put("key", "").await.unwrap();
+        cluster.client().put("key", "").await.unwrap();
         tokio::time::sleep(Duration::from_millis(100)).await;
         times.push(cluster.member(0).server().node().meter().clock.unix_millis());
     }
+    // A restore needs a backup that reaches past its time.
+    let last = cluster.client().put("key", "").await.unwrap();
     cluster.kill(cluster.leader().await).await;
     fs::remove_file(&backups).unwrap();
     fs::rename(&away, &backups).unwrap();
@@ -118,7 +119,7 @@ async fn a_new_history_neither_deletes_nor_silently_hides_an_idle_one() {
     assert!(before.iter().all(|path| path.exists()));
     let file = scratch.path().join("s.db");
     let (code, text) = kelson(&["backup", "save", file.to_str().unwrap(), "--from", backups.path().to_str().unwrap()]);
-    assert!(code == 0 && text.contains("reaches revision 2"), "{text}");
+    assert!(code == 1 && text.contains("reaches revision 2"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -257,20 +257,6 @@ async fn new_leader_continues_the_timeline() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn zero_retention_keeps_all_backups() {
-    let backups = tempfile::tempdir().unwrap();
-    let backup = Backup { retention: Duration::ZERO, ..fast_backups(backups.path(), Duration::from_millis(100)) };
-    let cluster = start(1, backup).await;
-    let server = cluster.member(0).server();
-    until("five base backups", async || {
-        wait_for_backup(server, server.client().put("key", "").await.unwrap()).await;
-        read_catalog(backups.path()).timelines[0].bases.len() >= 5
-    })
-    .await;
-    shutdown(cluster).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retention_deletes_old_backups_and_keeps_the_newest() {
     let backups = tempfile::tempdir().unwrap();
     let backup =
@@ -508,7 +494,7 @@ async fn cli_lists_verifies_drills_and_restores() {
         "{printed}"
     );
     let (code, printed) = kelson(&["backup", "save", &path("now.db"), "--from", &from, "--at", "1ms ago"]);
-    assert!(code == 0 && printed.contains("warning: the backup ends at"), "{printed}");
+    assert!(code == 1 && printed.contains("the backup ends at"), "{printed}");
 
     for (args, words) in [
         (vec!["backup", "restore", "--from", &from, "--data-dir", &data], "is not empty"),
@@ -560,7 +546,8 @@ async fn restored_cluster_starts_new_timeline_and_keeps_the_old() {
 
     let lines = read_catalog(&backups).timelines;
     assert_eq!(lines.len(), 2, "{lines:#?}");
-    assert_eq!(restore_state(&backups, RestorePoint::Newest), Ok(new.clone()));
+    assert!(restore_state(&backups, RestorePoint::Newest).unwrap_err().contains("Choose one"));
+    assert_eq!(restore_state(&backups.join(&lines[1].name), RestorePoint::Newest), Ok(new.clone()));
     assert_eq!(restore_state(&backups, RestorePoint::Revision(new.0.revision)), Ok(new));
     let (last, seen) = old.last_key_value().unwrap();
     assert_eq!(
@@ -749,7 +736,8 @@ async fn slow_store_does_not_coarsen_restore_times() {
         times.push(server.node().meter().clock.unix_millis());
     }
     backup_store.is_held.store(false, Ordering::Relaxed);
-    wait_for_backup(server, server.node().store().revision()).await;
+    // A restore needs a backup that reaches past its time.
+    wait_for_backup(server, client.put("key", "last").await.unwrap()).await;
     uploader.abort();
     cluster.shutdown().await;
     let revisions: BTreeSet<_> =

@@ -454,3 +454,16 @@ async fn unreadable_part_of_the_backup_location_is_not_taken_for_empty() {
         fs::remove_file(&link).unwrap();
     }
 }
+
+#[tokio::test]
+async fn member_restored_without_its_flags_does_not_serve_beside_its_peers() {
+    let root = tempfile::tempdir().unwrap();
+    let [mut a, b] = ["a", "b"].map(|name| Member::new(KELSON, root.path(), name));
+    let snapshot = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/etcd-3.7.3.snapshot");
+    stdout_of(KELSON, &["utl", "snapshot", "restore", snapshot, "--data-dir", a.data.to_str().unwrap()]);
+    a.start(&initial_cluster([&a, &b]), "new");
+    assert_eq!(a.wait_for_exit().await.0, Some(1));
+    assert!(a.log().contains("restored as a cluster of one"), "{}", a.log_tail());
+    a.start_alone();
+    a.serving().await;
+}

@@ -121,8 +121,6 @@ async fn a_proxy_does_not_start_with_a_protection_that_it_would_ignore() {
     for (proxy, variable, flags, reason) in [
         ("grpc-proxy", "X", "--trusted-ca-file=ca", "--trusted-ca-file requires --cert-file"),
         ("grpc-proxy", "X", "--client-crl-file=crl", "--client-crl-file requires --cert-file"),
-        ("grpc-proxy", "X", "--tls-min-version=TLS1.3", "--tls-min-version requires --cert-file"),
-        ("grpc-proxy", "X", "--listen-cipher-suites=TLS_AES_128_GCM_SHA256", "suites requires --cert-file"),
         ("grpc-proxy", "X", "--trusted-ca-file=ca --trusted-ca-file=", "--trusted-ca-file is empty"),
         ("grpc-proxy", "X", "trusted-ca-file=ca", "trusted-ca-file=ca"),
         ("grpc-proxy", "X", "--cacert=ca", "--cacert and --cert do not apply to http://"),

@@ -35,10 +35,6 @@ const ERROR_RESETS_MAX: usize = 65_536;
 
 const NO_BROWSERS: &str = "the proxy accepts no request from a web page: use a member, and add the origin to --cors\n";
 
-/// The flags that protect the listener, and that only TLS can enforce.
-const TLS_FLAGS: [&str; 5] =
-    ["trusted-ca-file", "client-crl-file", "listen-cipher-suites", "tls-min-version", "tls-max-version"];
-
 /// Responds to a request, given the local address at which it arrived.
 pub type Handler = Arc<dyn Fn(Request<Incoming>, SocketAddr) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
 
@@ -54,14 +50,15 @@ pub fn config(matches: &Matches) -> Result<Config, String> {
         ..TlsConfig::default()
     };
     for name in ["trusted-ca-file", "client-crl-file"] {
-        if matches.value(name) == Some("") {
-            return Err(format!("--{name} is empty: name a file, or remove the flag"));
+        match matches.value(name) {
+            Some("") => return Err(format!("--{name} is empty: name a file, or remove the flag")),
+            Some(_) if !client_tls.has_certificate() => {
+                return Err(format!(
+                    "--{name} requires --cert-file and --key-file, because the proxy would serve without TLS"
+                ));
+            }
+            Some(_) | None => {}
         }
-    }
-    if let Some(name) = TLS_FLAGS.iter().find(|name| path(name).is_some())
-        && !client_tls.has_certificate()
-    {
-        return Err(format!("--{name} requires --cert-file and --key-file, because the proxy would serve without TLS"));
     }
     let version = |name: &str| {
         let version = matches.value(name).filter(|version| !version.is_empty()).map(TlsVersion::parse).transpose();

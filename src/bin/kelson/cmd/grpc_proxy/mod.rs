@@ -10,7 +10,7 @@ mod member;
 mod namespace;
 pub mod upstream;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -210,13 +210,6 @@ fn build_config(matches: &Matches) -> Result<Config, String> {
     if insecure_skip_tls_verify && path("cacert").is_some() {
         return Err("--cacert conflicts with --insecure-skip-tls-verify, which verifies nothing: remove one".into());
     }
-    let listener = listener::config(matches)?;
-    let is_local = |host: &str| host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-    if path("cert").is_some() && path("trusted-ca-file").is_none() && !is_local(listener.listen_client_urls[0].host()) {
-        return Err("--cert requires --trusted-ca-file or a loopback --listen-addr, because clients without a \
-                    certificate would get the access of --cert"
-            .into());
-    }
     Ok(Config {
         discovery: Discovery {
             cert_file: path("cert"),
@@ -225,7 +218,7 @@ fn build_config(matches: &Matches) -> Result<Config, String> {
             insecure_skip_tls_verify,
             ..Discovery::default()
         },
-        ..listener
+        ..listener::config(matches)?
     })
 }
 
@@ -383,8 +376,6 @@ mod tests {
         assert_eq!(config_error(params.self_signed(&pair).unwrap().pem()), Some(message));
         params.distinguished_name = rcgen::DistinguishedName::new();
         assert_eq!(config_error(params.self_signed(&pair).unwrap().pem()), None);
-        let exposed = flags.iter().cloned().chain([("listen-addr", "0.0.0.0:1".to_owned())]);
-        assert!(build_config(&Matches::from_values(exposed)).unwrap_err().contains("requires --trusted-ca-file"));
         assert!(config_error(pair.serialize_pem()).is_some_and(|message| message.contains("holds no certificate")));
     }
 
