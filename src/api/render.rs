@@ -22,6 +22,9 @@ const DIFF_LINES_MAX: usize = 200_000;
 
 #[derive(Deserialize)]
 struct Request {
+    /// The key of the stored values, in base64.
+    #[serde(default)]
+    key: String,
     value: Input,
     /// Asks for a diff from this value.
     previous: Option<Input>,
@@ -45,17 +48,17 @@ struct Rendered {
 }
 
 impl Input {
-    fn render(self, renderer: &Renderer) -> Option<Rendered> {
+    fn render(self, key: &[u8], renderer: &Renderer) -> Option<Rendered> {
         let value = match self {
             Self::Text(text) => return Some(Rendered { text, is_object: false, is_secret: false }),
             Self::Stored(base64) => {
                 BASE64_STANDARD.decode(base64).ok().filter(|value| value.len() <= VALUE_BYTES_MAX)?
             }
         };
-        let yaml = renderer.yaml_of_any_kind(&value);
+        let yaml = renderer.yaml_of_any_kind(key, &value);
         Some(Rendered {
             is_object: yaml.is_some(),
-            is_secret: is_secret(&value),
+            is_secret: is_secret(key, &value),
             text: yaml.unwrap_or_else(|| escape::text(&value)),
         })
     }
@@ -77,14 +80,15 @@ pub async fn read_body(mut body: Incoming) -> Option<Vec<u8>> {
 }
 
 /// Returns `None` for a malformed request. In the response, `yaml` is null unless the value is a
-/// Kubernetes object, and `diff` is null without `previous` or with too many lines.
+/// Kubernetes object or is masked, and `diff` is null without `previous` or with too many lines.
 pub fn respond(body: &[u8]) -> Option<String> {
     let request: Request = serde_json::from_slice(body).ok()?;
+    let key = BASE64_STANDARD.decode(request.key).ok()?;
     let renderer = Renderer::new(request.show_secrets);
-    let value = request.value.render(&renderer)?;
+    let value = request.value.render(&key, &renderer)?;
     let mut diff = None;
     if let Some(previous) = request.previous {
-        let previous = previous.render(&renderer)?;
+        let previous = previous.render(&key, &renderer)?;
         let lines = previous.text.bytes().chain(value.text.bytes()).filter(|byte| b"\r\n".contains(byte)).count();
         diff = (lines <= DIFF_LINES_MAX).then(|| diff_lines(&previous.text, &value.text));
     }

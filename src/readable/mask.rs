@@ -5,6 +5,8 @@ use std::hash::{BuildHasher, RandomState};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Map, Value};
 
+use super::detect::{bytes_have_secret, is_secret, object_has_secret};
+
 /// All other annotations are masked, because kubectl and other deployment tools each keep a copy of
 /// the applied object in one.
 const PUBLIC_ANNOTATIONS: [&str; 2] = ["kubernetes.io/service-account.name", "kubernetes.io/service-account.uid"];
@@ -19,9 +21,9 @@ impl Mask {
         format!("<masked, {} bytes, tag {:08x}>", bytes.len(), self.0.hash_one(bytes) >> 32)
     }
 
-    /// Masks a Secret, or the Secrets that a custom resource embeds.
+    /// Masks a Secret, or the Secrets that another object embeds.
     pub fn object(&self, object: &mut Map<String, Value>) {
-        if !contains_secret(object) {
+        if !object_has_secret(object) {
             return;
         }
         let is_secret = is_secret(object);
@@ -49,6 +51,7 @@ impl Mask {
         match value {
             Value::Object(object) => self.object(object),
             Value::Array(items) => items.iter_mut().for_each(|item| self.embedded(item)),
+            Value::String(text) if bytes_have_secret(text.as_bytes()) => self.replace(value, false),
             _ => {}
         }
     }
@@ -57,26 +60,5 @@ impl Mask {
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         let decoded = if is_base64 { BASE64_STANDARD.decode(&text).ok() } else { None };
         *value = self.placeholder(decoded.as_deref().unwrap_or(text.as_bytes())).into();
-    }
-}
-
-/// A reference to a Secret has the same type, but none of these fields.
-fn is_secret(object: &Map<String, Value>) -> bool {
-    let has = |name: &str, text: &str| object.get(name).is_some_and(|value| value == text);
-    has("apiVersion", "v1")
-        && has("kind", "Secret")
-        && ["metadata", "data", "stringData"].iter().any(|name| object.contains_key(*name))
-}
-
-/// Returns true if `object` is a Secret or embeds one.
-pub fn contains_secret(object: &Map<String, Value>) -> bool {
-    is_secret(object) || object.values().any(embeds_secret)
-}
-
-fn embeds_secret(value: &Value) -> bool {
-    match value {
-        Value::Object(object) => contains_secret(object),
-        Value::Array(items) => items.iter().any(embeds_secret),
-        _ => false,
     }
 }

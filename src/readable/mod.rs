@@ -1,10 +1,12 @@
 //! Shows stored Kubernetes objects as YAML, and changes as diffs of lines. `history`, `diff` and the
 //! status page use it.
 //!
-//! A value is decoded into a JSON tree (`protobuf`, with the tables of `schema`), masked if it is a
-//! Secret (`mask`), and printed (`yaml`). Any client can store any bytes, so each step has limits.
+//! A value is decoded into a JSON tree (`protobuf`, with the tables of `schema`), masked if it may
+//! hold a Secret (`detect`, `mask`), and printed (`yaml`). Any client can store any bytes, so each
+//! step has limits.
 
 mod budget;
+mod detect;
 mod mask;
 mod protobuf;
 mod schema;
@@ -16,6 +18,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use budget::Budget;
+pub use detect::CBOR_MAGIC;
 use mask::Mask;
 use protobuf::Envelope;
 
@@ -41,16 +44,16 @@ impl Renderer {
     /// `metadata.managedFields`.
     ///
     /// Returns `None` for other values, unknown protobuf kinds, and malformed or oversized objects.
-    /// Such a Secret is masked as a whole instead, because the caller would print its bytes.
-    pub fn yaml(&self, value: &[u8]) -> Option<String> {
+    /// If such a value may be a Secret, it is masked as a whole, because the caller would print it.
+    pub fn yaml(&self, key: &[u8], value: &[u8]) -> Option<String> {
         let object = decode(value);
         match &self.mask {
-            Some(mask) if is_secret_object(value, object.as_ref()) => {
-                let text = object.and_then(|mut object| {
+            Some(mask) if may_be_secret(key, value, object.as_ref()) => {
+                let text = object.filter(detect::object_has_secret).and_then(|mut object| {
                     mask.object(&mut object);
                     print(object)
                 });
-                Some(text.unwrap_or_else(|| format!("# This Secret cannot be decoded: {}\n", mask.placeholder(value))))
+                Some(text.unwrap_or_else(|| format!("# This may be a Secret: {}\n", mask.placeholder(value))))
             }
             _ => print(object?),
         }
@@ -58,14 +61,19 @@ impl Renderer {
 
     /// Like [`Renderer::yaml`], but also prints an unknown kind, with numbers for the fields outside
     /// its metadata.
-    pub fn yaml_of_any_kind(&self, value: &[u8]) -> Option<String> {
-        self.yaml(value).or_else(|| print(Envelope::parse(value)?.decode_unknown_kind()?))
+    pub fn yaml_of_any_kind(&self, key: &[u8], value: &[u8]) -> Option<String> {
+        self.yaml(key, value).or_else(|| print(Envelope::parse(value)?.decode_unknown_kind()?))
+    }
+
+    /// Returns the text that replaces the whole value, or `None` if its bytes may be shown.
+    pub fn placeholder(&self, key: &[u8], value: &[u8]) -> Option<String> {
+        self.mask.as_ref().filter(|_| is_secret(key, value)).map(|mask| mask.placeholder(value))
     }
 }
 
-/// Returns true if `value` is a Kubernetes Secret, or an object that embeds one.
-pub fn is_secret(value: &[u8]) -> bool {
-    is_secret_object(value, decode(value).as_ref())
+/// Returns true if `value` may be a Kubernetes Secret, or may contain one.
+pub fn is_secret(key: &[u8], value: &[u8]) -> bool {
+    may_be_secret(key, value, decode(value).as_ref())
 }
 
 /// Returns a unified diff without a file header, or an empty string if the texts are equal.
@@ -74,19 +82,20 @@ pub fn diff_lines(before: &str, after: &str) -> String {
     diff.unified_diff().missing_newline_hint(false).to_string()
 }
 
-fn is_secret_object(value: &[u8], decoded: Option<&Object>) -> bool {
-    if let Some(object) = decoded {
-        return mask::contains_secret(object);
-    }
-    let contains = |part: &[u8]| value.windows(part.len()).any(|window| window == part);
-    // The API server's `--storage-media-type` is protobuf, JSON or YAML.
-    Envelope::parse(value).is_some_and(|found| found.kind == "Secret")
-        || (value.starts_with(b"{") && contains(br#""kind":"Secret""#))
-        || (value.starts_with(b"apiVersion: v1\n") && contains(b"\nkind: Secret\n"))
+fn may_be_secret(key: &[u8], value: &[u8], decoded: Option<&Object>) -> bool {
+    detect::is_secret_key(key)
+        || match decoded {
+            Some(object) => detect::object_has_secret(object),
+            None => {
+                let unknown = Envelope::parse(value).and_then(Envelope::decode_unknown_kind);
+                detect::bytes_have_secret(value) || unknown.as_ref().is_some_and(detect::object_has_secret)
+            }
+        }
 }
 
-/// The result always has `apiVersion` and `kind`.
-fn decode(value: &[u8]) -> Option<Object> {
+/// Decodes an object in JSON, or a built-in kind in protobuf, without masking it. The result always
+/// has `apiVersion` and `kind`.
+pub fn decode(value: &[u8]) -> Option<Map<String, Value>> {
     if value.len() > VALUE_BYTES_MAX {
         return None;
     }

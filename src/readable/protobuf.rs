@@ -9,7 +9,7 @@ use super::budget::Budget;
 use super::schema::{self, Empty, Field, Shape};
 use super::wire::{Wire, take_field};
 
-const MAGIC: &[u8] = b"k8s\0";
+pub const MAGIC: &[u8] = b"k8s\0";
 /// The built-in kinds nest about half as deep.
 const DEPTH_MAX: usize = 32;
 /// The fields that all kinds have.
@@ -18,12 +18,12 @@ const ANY_KIND: &str = "meta.k8s.io/v1.PartialObjectMetadata";
 /// A stored value: [`MAGIC`], then apimachinery's `runtime.Unknown` with the type and the object.
 pub struct Envelope<'a> {
     api_version: String,
-    pub kind: String,
+    kind: String,
     rest: &'a [u8],
 }
 
 impl<'a> Envelope<'a> {
-    /// Reads only the type, so that a truncated Secret is still recognized.
+    /// Reads only the type.
     pub fn parse(value: &'a [u8]) -> Option<Self> {
         let mut rest = value.strip_prefix(MAGIC)?;
         let (1, type_meta) = take_field(&mut rest)? else { return None };

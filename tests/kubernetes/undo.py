@@ -14,7 +14,7 @@ from pathlib import Path
 from plane import Plane
 from scenario import equal, wait_for
 
-from api import Watch
+from api import Refused, Watch
 
 NAMESPACES = "/api/v1/namespaces"
 CONFIGMAPS = f"{NAMESPACES}/shop/configmaps"
@@ -27,6 +27,8 @@ STATEFULSETS = "/apis/apps/v1/namespaces/shop/statefulsets"
 SERVICES = f"{NAMESPACES}/shop/services"
 CLAIMS = f"{NAMESPACES}/shop/persistentvolumeclaims"
 WIDGETS = "/apis/example.com/v1/namespaces/shop/widgets"
+LEASE = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-controller-manager"
+DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 VOLUMES = "/api/v1/persistentvolumes"
 WORKLOADS = (DEPLOYMENTS, REPLICASETS, STATEFULSETS)
 COLLECTIONS = (NAMESPACES, CONFIGMAPS, SECRETS, ACCOUNTS, SERVICES, CLAIMS, WIDGETS, *WORKLOADS)
@@ -35,7 +37,7 @@ MANUAL = Path(__file__).parents[2] / "docs/src/run/undo.md"
 CONFIGMAP_COUNT = 150
 
 
-def shell(plane: Plane, script: str, to: str = "", reply: str = "") -> str:
+def shell(plane: Plane, script: str, reply: str = "") -> str:
     """Runs commands with the variables that the manual asks for."""
     programs = {"KELSON": os.path.abspath(os.environ["KELSON"]), "PATH": f"{os.environ['KUBE_BIN']}:{os.defpath}"}
     environment = programs | {
@@ -43,7 +45,6 @@ def shell(plane: Plane, script: str, to: str = "", reply: str = "") -> str:
         "KUBECONFIG": plane.path("kubeconfig"),
         "ETCDCTL_ENDPOINTS": f"127.0.0.1:{plane.members['store'][0]}",
         "BACKUP": plane.path("backup"),
-        "TO": to,
     }
     command = ["bash", "-ec", 'kelson() { "$KELSON" "$@"; }\n' + script]
     return subprocess.check_output(command, env=environment, input=reply, text=True)
@@ -69,7 +70,7 @@ def define_widgets(plane: Plane) -> None:
     names = {"plural": "widgets", "kind": "Widget"}
     spec = {"group": "example.com", "scope": "Namespaced", "names": names, "versions": [version]}
     definition = {"metadata": {"name": "widgets.example.com"}, "spec": spec}
-    plane.api.create("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition)
+    plane.api.create(DEFINITIONS, definition)
     wait_for("the custom resource", lambda: plane.api.get(WIDGETS))
 
 
@@ -102,7 +103,8 @@ def create_database(plane: Plane) -> None:
         "persistentVolumeClaimRetentionPolicy": {"whenDeleted": "Delete"},
     }
     plane.api.create(STATEFULSETS, {"metadata": {"name": "db"}, "spec": spec})
-    plane.api.create(SERVICES, {"metadata": {"name": "db"}, "spec": {"selector": labels, "ports": [{"port": 1}]}})
+    service = {"type": "NodePort", "selector": labels, "ports": [{"port": 1}]}
+    plane.api.create(SERVICES, {"metadata": {"name": "db"}, "spec": service})
     wait_for("the bound claim", lambda: is_bound(plane))
 
 
@@ -113,6 +115,8 @@ def is_bound(plane: Plane) -> bool:
 def populate(plane: Plane) -> None:
     plane.api.create(NAMESPACES, {"metadata": {"name": "shop"}})
     plane.api.create(SECRETS, {"metadata": {"name": "token"}, "stringData": {"token": "1"}})
+    # This one shows that the API server still has the encryption key.
+    plane.api.create(f"{NAMESPACES}/default/secrets", {"metadata": {"name": "other"}})
     for number in range(CONFIGMAP_COUNT):
         plane.api.create(CONFIGMAPS, {"metadata": {"name": f"c{number}"}, "data": {"number": str(number)}})
     labels = {"app": "web"}
@@ -128,17 +132,51 @@ def populate(plane: Plane) -> None:
 def undo(plane: Plane, revision: str) -> None:
     """Runs the code blocks of the manual, after a compaction has dropped `revision`."""
     section = MANUAL.read_text().partition("## A deleted Kubernetes namespace")[2]
-    wait, history, restore, check = re.findall(r"```sh needs=kubernetes\n(.*?)```", section, re.DOTALL)
+    wait, restore, check = re.findall(r"```sh needs=kubernetes\n(.*?)```", section, re.DOTALL)
     shell(plane, wait)
     if plane.store == "etcd":
         shell(plane, 'kelson ctl snapshot save "$BACKUP"')
     shell(plane, f"kelson ctl compact {int(revision) + 1}")
-    wait_for("the backup of the deletion", lambda: "phase: Terminating" in shell(plane, history))
-    versions = shell(plane, history).partition("phase: Terminating")[0]
-    to = str(int(re.findall(r"^revision (\d+)", versions, re.MULTILINE)[-1]) - 1)
-    equal(to, revision, "the revision before the deletion:")
-    plane.write("undo.log", shell(plane, restore, to, "yes\n"))
+    plan = f'{restore.replace("--confirm", "").strip()} 2>&1 || true'
+    wait_for("the backup of the deletion", lambda: f"Undo to revision {revision}," in shell(plane, plan))
+    expect_refusal(plane, '--namespace shop --from "$BACKUP"', "first restart kube-controller-manager")
+    leader = plane.api.get(LEASE)["spec"]["holderIdentity"]
+    plane.stop("kube-controller-manager")
+    plane.start_controllers()
+    wait_for("the new leader", lambda: plane.api.get(LEASE)["spec"]["holderIdentity"] != leader)
+    plane.write("undo.log", shell(plane, restore, "yes\n"))
     shell(plane, check)
+
+
+def expect_refusal(plane: Plane, arguments: str, reason: str) -> None:
+    output = shell(plane, f"! kelson undo {arguments} --apply 2>&1")
+    equal(reason in output, True, f"{reason!r} in {output!r}:")
+
+
+def check_allocations_are_taken(plane: Plane) -> None:
+    spec = plane.api.get(f"{SERVICES}/db")["spec"]
+    for wanted in ({"type": "NodePort", "ports": spec["ports"]}, {"clusterIP": spec["clusterIP"], "ports": [{"port": 1}]}):
+        try:
+            plane.api.create(f"{NAMESPACES}/default/services", {"metadata": {"name": "second"}, "spec": wanted})
+        except Refused as refusal:
+            equal("already allocated" in str(refusal), True, str(refusal))
+        else:
+            raise AssertionError(f"a second Service got {wanted}")
+
+
+def check_refusals(plane: Plane) -> None:
+    ports = plane.api.get(f"{SERVICES}/db")["spec"]["ports"]
+    plane.api.delete(f"{SERVICES}/db")
+    plane.api.create(SERVICES, {"metadata": {"name": "second"}, "spec": {"type": "NodePort", "ports": ports}})
+    expect_refusal(plane, "/registry/services/specs/shop/db", f"node port {ports[0]['nodePort']} now belongs to")
+    accounts = len(cached(plane, ACCOUNTS))
+    plane.api.delete(f"{WIDGETS}/a")
+    wait_for("the collection of the account", lambda: len(cached(plane, ACCOUNTS)) < accounts)
+    expect_refusal(plane, "/registry/serviceaccounts/shop/owned", 'its owner Widget "a" is gone')
+    shell(plane, "kelson undo /registry/example.com/widgets/shop/a --apply")
+    plane.api.delete(f"{DEFINITIONS}/widgets.example.com")
+    wait_for("the end of the definition", lambda: not cached(plane, DEFINITIONS))
+    expect_refusal(plane, "/registry/example.com/widgets/shop/z", "is gone or being deleted")
 
 
 def run(plane: Plane) -> None:
@@ -160,6 +198,8 @@ def run(plane: Plane) -> None:
 
     undo(plane, revision)
     print("ok the commands in the manual succeed")
+    check_allocations_are_taken(plane)
+    print("ok the restored node port and cluster IP are not given out again")
     wait_for("the restored objects", lambda: [cached(plane, path) for path in COLLECTIONS] == before)
     print("ok the watch caches have the objects, with their UIDs and contents")
     wait_for("the watch's events", lambda: len(watch.added) == CONFIGMAP_COUNT + 1 and not watch.deleted)
@@ -175,7 +215,9 @@ def run(plane: Plane) -> None:
     plane.api.patch(f"{DEPLOYMENTS}/web", {"spec": {"replicas": 3}})
     wait_for("four Pods", lambda: len(cached(plane, PODS)) == 4)
     equal(plane.ended(), {}, "processes that exited:")
-    print("ok the restored Deployment scales, and no component has restarted")
+    print("ok the restored Deployment scales, and no component has exited")
+    check_refusals(plane)
+    print("ok an object is refused if its port is taken, or its owner or definition is gone")
 
 
 def main() -> None:

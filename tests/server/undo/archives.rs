@@ -88,7 +88,7 @@ async fn a_plan_fixes_a_relative_time() {
         command.arg(dir.path()).args(["--to", "1ms ago", flag]);
         command
     };
-    expect(undo("--apply=false"), 0, "before the requested time").await;
+    expect(undo("--apply=false"), 0, "Undo to revision 6").await;
     write(&member, "/d=1").await;
     until("a segment", async || timeline(dir.path()).is_some_and(|timeline| timeline.revision() == 7)).await;
     let mut without_state = undo("--apply");
@@ -105,11 +105,15 @@ async fn a_stalled_or_abandoned_timeline_is_not_applied_unseen() {
     write(&member, "/a=1 /a=2 /a=3 /a=4 /a=5 /a=6").await;
     let shell = Shell::new(&member.endpoint);
     let undo = format!("undo --prefix / --apply --allow-other-cluster --from {} --to", dir.path().display());
-    shell.expect(format!("{undo} 0sago"), 1, "may lack writes").await;
+    let from = format!("0sago --from {}", dir.path().display());
+    for line in ["undo --prefix / --allow-other-cluster --to", "diff --prefix / 2", "history /a 2"] {
+        shell.expect(format!("{line} {from}"), 1, "may lack writes").await;
+    }
     let newer = format!("{}-20991219T010733.123Z", &timeline(dir.path()).unwrap().name[..16]);
     fs::create_dir(dir.path().join(&newer)).unwrap();
     fs::write(dir.path().join(BaseBackup::name(&newer, 1000, 1, 1)), "").unwrap();
     shell.expect(format!("{undo} 4"), 1, "only the earlier timeline").await;
+    shell.expect(format!("history /a 2 4 --from {}", dir.path().display()), 1, "only the earlier timeline").await;
     assert_eq!(contents(&member).await, "/a=6");
 }
 

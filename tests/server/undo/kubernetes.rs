@@ -11,13 +11,13 @@ use crate::helpers::KELSON;
 use crate::helpers::grpc::{delete, range};
 use crate::helpers::test_server::TestServer;
 
-const NAMESPACE: &str = "/registry/namespaces/shop";
+pub(super) const NAMESPACE: &str = "/registry/namespaces/shop";
 
-fn object(metadata: Value) -> String {
+pub(super) fn object(metadata: Value) -> String {
     Value::from_iter([("metadata", metadata)]).to_string()
 }
 
-fn owned(uid: &str, owner: &str) -> String {
+pub(super) fn owned(uid: &str, owner: &str) -> String {
     object(json!({ "uid": uid, "ownerReferences": [{ "name": owner, "uid": owner, "controller": true }] }))
 }
 
@@ -50,7 +50,8 @@ async fn a_namespace_is_written_after_its_objects_and_each_object_after_its_owne
         }
         let deleted_at = member.put(NAMESPACE, &object(json!({ "deletionTimestamp": "2026-12-19T01:07:33Z" }))).await;
         let to = deleted_at - 1;
-        let undo = format!("undo --namespace shop --to {to}");
+        let flags = "--controller-manager-stopped --api-server-key aescbc:v1:key";
+        let undo = format!("undo --namespace shop --to {to} {flags}");
         shell.expect(&undo, 1, "still being deleted").await;
         member.kv().delete_range(delete("/", "0")).await.unwrap();
         shell.expect(format!("undo --namespace shop --to {deleted_at}"), 1, "already being deleted").await;
@@ -71,25 +72,7 @@ async fn a_namespace_is_written_after_its_objects_and_each_object_after_its_owne
 }
 
 #[tokio::test]
-async fn only_a_restored_chain_of_owners_calls_for_a_restart_of_the_controller_manager() {
-    let member = TestServer::start().await;
-    let shell = Shell::new(&member.endpoint);
-    member.put(NAMESPACE, &object(json!({ "uid": "shop" }))).await;
-    member.put("/registry/deployments/shop/web", &owned("web", "widget")).await;
-    member.put("/registry/replicasets/shop/set", &owned("set", "web")).await;
-    let without_chain = member.put("/registry/pods/shop/pod", &owned("pod", "set")).await;
-    let with_chain = member.put("/registry/example.com/widgets/shop/widget", &object(json!({ "uid": "widget" }))).await;
-    member.kv().delete_range(delete("/", "0")).await.unwrap();
-
-    let undo = |to| format!("undo --namespace shop --to {to}");
-    shell.expect(undo(with_chain), 0, "restart kube-controller-manager").await;
-    let mut command = shell.command(undo(without_chain).as_bytes());
-    let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
-    assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
-}
-
-#[tokio::test]
-async fn objects_are_readable_on_a_terminal_and_unchanged_in_a_pipe() {
+async fn objects_are_readable_on_a_terminal_and_secrets_are_masked_everywhere() {
     let member = TestServer::start().await;
     let shell = Shell::new(&member.endpoint);
     for name in ["old", "new"] {
@@ -101,8 +84,11 @@ async fn objects_are_readable_on_a_terminal_and_unchanged_in_a_pipe() {
     for line in ["history /s", "history --prefix /", "diff --prefix / 2 3"] {
         let text = shell.expect(format!("{line} --readable"), 0, "\n  -  name: old\n  +  name: new\n").await;
         assert!(!text.contains("c2VjcmV0"), "{text}");
-        shell.expect(line, 0, r#"\"a\":\"c2VjcmV0\""#).await;
-        assert_eq!(shell.json(&format!("{line} --readable")).await, shell.json(line).await);
+        assert!(!shell.expect(line, 0, "<masked").await.contains("c2VjcmV0"));
+        assert!(!shell.expect(format!("{line} -w json"), 0, r#""masked":"<masked"#).await.contains(r#""value":"ey"#));
+        let line = format!("{line} --show-secrets");
+        shell.expect(&line, 0, r#"\"a\":\"c2VjcmV0\""#).await;
+        assert_eq!(shell.json(&format!("{line} --readable")).await, shell.json(&line).await);
     }
     let text = shell.expect("diff --prefix / 3 --readable", 0, "\n  + \"plain\"\n").await;
     assert!(text.contains("masked") && !text.contains("c2VjcmV0"), "{text}");
@@ -111,7 +97,7 @@ async fn objects_are_readable_on_a_terminal_and_unchanged_in_a_pipe() {
     if !Command::new("script").arg("--version").output().is_ok_and(|output| output.status.success()) {
         return skip("util-linux's `script` is not installed");
     }
-    for (flag, part) in [("", "+  name: new"), ("--readable=false", "c2VjcmV0")] {
+    for (flag, part) in [("", "+  name: new"), ("--readable=false", "version 1  <masked")] {
         let line = format!("{KELSON} history /s --endpoints {} --command-timeout 1m {flag}", member.endpoint);
         let mut terminal = Command::new("script");
         terminal.args(["-qec", &line, "/dev/null"]).stdin(Stdio::null());

@@ -4,7 +4,9 @@
 mod archives;
 mod buckets;
 mod kubernetes;
+mod moments;
 mod plans;
+mod refusals;
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -144,7 +146,7 @@ async fn a_prefix_without_keys_is_not_reported_as_unchanged() {
     let shell = Shell::new(&member.endpoint);
     write(&member, "/a=1").await;
     shell.expect("undo --prefix /a --to 2", 0, "no key differs").await;
-    shell.expect("undo --prefix /b --to 2", 0, "no key matches").await;
+    shell.expect("undo --prefix /b --to 2", 1, "matches no key").await;
     shell.expect("diff --prefix /b 2", 0, "no key has this prefix").await;
 }
 
@@ -258,7 +260,7 @@ async fn writes_that_race_with_the_transaction_survive() {
         for (_, member) in start_kelson_and_etcd().await {
             write(&member, MISTAKE).await;
             let race = async || write(&member, steps).await;
-            expect_with_race(&member, &format!("{UNDO} --apply"), race, 3, "conflict  \"/e\"").await;
+            expect_with_race(&member, &format!("{UNDO} --planned-at 12 --apply"), race, 3, "conflict  \"/e\"").await;
             assert_eq!(contents(&member).await, expected);
         }
     }
@@ -275,8 +277,8 @@ async fn live_leases_are_attached_and_expired_ones_skipped() {
         let revoke = async |id| drop(member.lease().lease_revoke(pb::LeaseRevokeRequest { id }).await.unwrap());
         revoke(1).await;
         shell.expect("undo --prefix / --to 4", 0, "expired   \"/1\"").await;
-        expect_with_race(&member, "undo --prefix / --to 4 --apply", async || revoke(2).await, 0, "revert 1, expired 2")
-            .await;
+        let line = format!("undo --prefix / --to 4 --planned-at {} --apply", member.revision().await);
+        expect_with_race(&member, &line, async || revoke(2).await, 0, "revert 1, expired 2").await;
         assert_eq!(member.range(range("/", "0")).await.kvs.iter().map(|kv| kv.lease()).collect::<Vec<_>>(), [3]);
     }
 }

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{self, Write};
+use std::os::unix::fs::PermissionsExt;
 
 use kelson::Config;
 use serde_json::{Value, json};
@@ -47,15 +48,14 @@ async fn an_unapplied_plan_stops_a_mistyped_command() {
     }
     assert_eq!(member.revision().await, 7);
 
-    shell.expect("undo --prefix /b --to 4 --apply", 0, "no plan was found").await;
+    shell.expect("undo --prefix /b --to 4 --apply", 0, "Applied: restore 1").await;
     shell.expect("undo --prefix /app/ --to 4 --apply", 0, "Applied: restore 1").await;
     assert_eq!(contents(&member).await, "/app/a=1 /apple=2 /b=1");
-    shell.expect("undo --prefix /app --to 4 --apply", 0, "Applied: revert 1").await;
 
     shell.expect("undo --prefix / --to 6", 0, "Planned").await;
     move_plans_in_time(&shell, |millis| millis - DAY_MILLIS);
     shell.expect("undo --prefix / --to 6 --apply", 1, "over a day old").await;
-    shell.expect("undo --prefix /apple --to 6 --apply", 0, "Applied: revert 1").await;
+    shell.expect("undo --prefix /apple --to 6 --apply", 0, "no key differs").await;
 }
 
 #[tokio::test]
@@ -85,29 +85,59 @@ async fn a_plan_is_not_applied_to_another_cluster_or_without_its_foreign_source(
 }
 
 #[tokio::test]
-async fn unreadable_plans_need_the_explicit_revision_and_cause_a_warning() {
-    let member = TestServer::start().await;
-    let shell = Shell::new(&member.endpoint);
-    write(&member, "/a=1 -/a").await;
-    fs::create_dir_all(shell.home.path().join(".local/state")).unwrap();
-    std::os::unix::fs::symlink("kelson", shell.home.path().join(".local/state/kelson")).unwrap();
-    shell.expect("undo --prefix / --to 2 --apply", 1, "pass --planned-at").await;
-    shell.expect("undo --prefix / --to 2 --planned-at 3 --apply", 0, "check --endpoints, --to and --from").await;
-    assert_eq!(contents(&member).await, "/a=1");
-}
-
-#[tokio::test]
-async fn a_corrupt_plan_is_reported_once() {
+async fn an_unreadable_plan_stops_apply() {
     let member = TestServer::start().await;
     let shell = Shell::new(&member.endpoint);
     write(&member, "/a=1 -/a").await;
     shell.expect("undo --prefix /a --to 2", 0, "Planned").await;
     edit_plans(&shell, |plan| *plan = json!("corrupt"));
-    let mut command = shell.command(b"undo --prefix / --to 2 --planned-at 3 --apply");
-    let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
-    let stderr = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(stderr.matches("ignoring the plan in").count(), 1, "{stderr}");
-    assert_eq!(contents(&member).await, "/a=1");
+    for flags in ["", " --planned-at 3"] {
+        shell.expect(format!("undo --prefix / --to 2 --apply{flags}"), 1, "cannot read the saved plans").await;
+    }
+    assert_eq!(contents(&member).await, "");
+}
+
+#[tokio::test]
+async fn no_value_is_overwritten_or_deleted_without_a_plan() {
+    let member = TestServer::start().await;
+    let shell = Shell::new(&member.endpoint);
+    write(&member, "/a=1 /a=2 /b=1").await;
+    for line in ["undo /a --to 2 --apply", "undo /b --to 2 --apply --delete-new"].repeat(2) {
+        shell.expect(line, 1, "no plan was found").await;
+    }
+    assert_eq!(contents(&member).await, "/a=2 /b=1");
+}
+
+#[tokio::test]
+async fn a_declined_plan_cannot_be_run_until_it_is_reviewed_again() {
+    for is_reviewed in [false, true] {
+        let member = TestServer::start().await;
+        let shell = Shell::new(&member.endpoint);
+        write(&member, "/a=1 -/a").await;
+        let plan = "undo --prefix / --to 2";
+        if is_reviewed {
+            shell.expect(plan, 0, "Planned").await;
+        }
+        assert!(!shell.expect(format!("{plan} --confirm"), 1, "was not confirmed").await.contains("--apply"));
+        for line in [plan, "undo --prefix / --to 2 --planned-at 3", "undo /a --to 2 --planned-at 3"] {
+            shell.expect(format!("{line} --apply"), 1, "was declined").await;
+        }
+        assert_eq!(contents(&member).await, "");
+        shell.expect(plan, 0, "Planned").await;
+        shell.expect(format!("{plan} --apply"), 0, "Applied: restore 1").await;
+    }
+}
+
+#[tokio::test]
+async fn plans_are_private_and_hold_no_value() {
+    let member = TestServer::start().await;
+    let shell = Shell::new(&member.endpoint);
+    write(&member, "/a=hunter2 -/a").await;
+    shell.expect("undo /a", 0, "Planned").await;
+    let dir = shell.home.path().join(".local/state/kelson");
+    let file = fs::read_dir(&dir).unwrap().next().unwrap().unwrap().path();
+    assert_eq!([&dir, &file].map(|path| fs::metadata(path).unwrap().permissions().mode() & 0o777), [0o700, 0o600]);
+    assert!(!fs::read_to_string(file).unwrap().contains("hunter"));
 }
 
 #[tokio::test]
@@ -117,7 +147,7 @@ async fn a_finished_plan_restores_nothing() {
     write(&member, "/a=1 -/a").await;
     shell.expect("undo --prefix / --to 2", 0, "").await;
     edit_plans(&shell, |plan| *plan = serde_json::from_str(FINISHED_PLAN).unwrap());
-    shell.expect("undo --prefix / --to 2 --apply", 3, "this plan has been applied").await;
+    shell.expect("undo --prefix / --to 2 --apply", 3, "Applied: conflict 1").await;
     assert_eq!(member.revision().await, 3);
 }
 

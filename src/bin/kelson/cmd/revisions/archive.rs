@@ -15,6 +15,7 @@ use kelson::internal::storage::disk_space::require_free_space;
 use kelson::internal::storage::etcd_snapshot::{Bucket, SnapshotReader};
 use kelson::internal::storage::fs::{RealDisk, encrypted};
 
+use super::kubernetes::layout::may_be_prerequisite;
 use super::replay::Backups;
 use super::state::{Origin, State, Step, Visitor};
 use super::{FROM, Keys, check_order, failure, warn};
@@ -69,7 +70,7 @@ impl Archive {
     }
 
     /// Visits all archived revisions from `from`, by default the oldest, to `to`.
-    pub fn walk(&mut self, from: Option<RestorePoint>, to: RestorePoint, visit: Visitor<'_>) -> Result<(), ExitError> {
+    pub fn walk(&self, from: Option<RestorePoint>, to: RestorePoint, visit: Visitor<'_>) -> Result<(), ExitError> {
         let state = match self {
             Self::Backups(backups) => return backups.walk(from, to, visit),
             Self::Snapshot(state) => state,
@@ -107,7 +108,7 @@ fn resolve(snapshot: &State, point: RestorePoint) -> Result<i64, ExitError> {
     }
 }
 
-/// Loads the records of `keys` from a kelson or etcd snapshot.
+/// Loads the records of `keys` from a kelson or etcd snapshot, and those that `undo` checks them against.
 fn load_snapshot(path: &Path, encryption: &Encryption, keys: &Keys, files: &Arc<DataFiles>) -> io::Result<State> {
     let reader = SnapshotReader::open_on(&*encrypted::disk_for(encryption).map_err(io::Error::other)?, path)?;
     reader.verify_hash()?;
@@ -116,10 +117,11 @@ fn load_snapshot(path: &Path, encryption: &Encryption, keys: &Keys, files: &Arc<
     let compact_revision = main(meta.scheduled_compact).max(main(meta.finished_compact));
     let last = reader.last_key(Bucket::Key)?.and_then(|key| RevisionKey::decode(&key));
     let revision = main(last).max(compact_revision).max(1);
-    let records = snapshot::bbolt::records(&reader)?
-        .filter(|item| !matches!(item, Ok((.., record)) if !keys.contains(record.key())));
+    let records = snapshot::bbolt::records(&reader)?.filter(
+        |item| !matches!(item, Ok((.., record)) if !keys.contains(record.key()) && !may_be_prerequisite(record.key())),
+    );
     let meta = Meta { revision, compact_revision, ..Store::new().meta() };
     let store = Store::restore(meta, files, records)?;
     let origin = Origin::Members(reader.members()?.iter().map(|member| member.id).collect());
-    Ok(State { revision, origin, ends_early: false, view: store.view() })
+    Ok(State { revision, origin, early_end_unix_millis: None, view: store.view() })
 }

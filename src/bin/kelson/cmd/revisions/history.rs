@@ -6,13 +6,13 @@ use kelson::internal::state::{SharedBatch, View};
 use kelson::proto::Record;
 
 use super::archive::{self, Archive};
-use super::list::{List, Time};
+use super::list::{List, Searched, Time, Versions};
 use super::live::{self, Events};
 use super::readable::{READABLE, Readable, SHOW_SECRETS};
 use super::scan::{PAGE_BYTES, PAGE_KEYS_MAX, Scan, Source};
 use super::server::{self, ALLOW_STALL, Server};
 use super::state::Step;
-use super::{FROM, Keys, Output, PREFIX, check_order, failure, point_arg, search, warn};
+use super::{FROM, Keys, Output, PREFIX, check_order, failure, point_arg, search};
 use crate::args::{Command, ExitError, Matches};
 use crate::common::{KEY_FILE, KMS};
 use crate::etcdctl::client::{Client, Settings};
@@ -31,6 +31,8 @@ list starts with the versions that were current at revision FROM, by default the
 that is not compacted. With --from, no cluster is contacted. Continuous backups also accept times,
 and the readable format shows the time of each change in them.
 
+Values that may be Kubernetes Secrets are masked in every format, unless you pass --show-secrets.
+
 With --write-out json (-w json), prints one JSON object per line.",
     example: "  kelson history /app/config
   kelson history --prefix /registry/deployments/shop/ --readable | less
@@ -40,11 +42,18 @@ With --write-out json (-w json), prints one JSON object per line.",
     ..Command::EMPTY
 };
 
-struct Query {
+pub(super) struct Query {
     keys: Keys,
     from: Option<RestorePoint>,
     to: RestorePoint,
     allows_stall: bool,
+}
+
+impl Query {
+    /// Selects all revisions that the source has.
+    pub fn all(keys: &Keys, allows_stall: bool) -> Self {
+        Self { keys: keys.clone(), from: None, to: RestorePoint::Newest, allows_stall }
+    }
 }
 
 async fn run(matches: Matches) -> Result<(), ExitError> {
@@ -60,14 +69,20 @@ async fn run(matches: Matches) -> Result<(), ExitError> {
     let to = point_arg(&matches, key_args + 1, "TO")?.unwrap_or(RestorePoint::Newest);
     let settings = Settings::new(&matches).await?;
     let query = Query { keys: keys.clone(), from, to, allows_stall: matches.is_on(ALLOW_STALL.name) };
-    let list = List::new(Output::new(&settings)?, Readable::new(&settings.matches), is_prefix);
-    match matches.is_given(FROM.name) {
-        true => archive::read(&matches, &keys, move |archive| list_archive(archive, &query, list)).await,
-        false => list_cluster(&settings.client(&settings.endpoints).await?, &query, list).await,
+    let mut list = List::new(Output::new(&settings)?, Readable::new(&settings.matches), is_prefix);
+    if matches.is_given(FROM.name) {
+        let print = move |archive| read_archive(&archive, &query, &mut list).and_then(|searched| list.finish(searched));
+        return archive::read(&matches, &keys, print).await;
     }
+    let searched = read_cluster(&settings.client(&settings.endpoints).await?, &query, &mut list).await?;
+    list.finish(searched)
 }
 
-async fn list_cluster(client: &Client, query: &Query, mut list: List) -> Result<(), ExitError> {
+pub(super) async fn read_cluster(
+    client: &Client,
+    query: &Query,
+    list: &mut dyn Versions,
+) -> Result<Searched, ExitError> {
     let keys = &query.keys;
     let last = live::resolve(client, keys, query.to).await?;
     let first = match query.from {
@@ -80,7 +95,7 @@ async fn list_cluster(client: &Client, query: &Query, mut list: List) -> Result<
     {
         let is_large = used_bytes.is_none_or(|bytes| bytes > ETCD_WATCH_BYTES_MAX);
         if keys.is_single() && (is_large || !search::may_miss_deletion(client, keys, first).await?) {
-            return list_by_search(client, query, first, last, list).await;
+            return read_by_search(client, query, first, last, list).await;
         }
         if is_large {
             return Err(failure(
@@ -101,7 +116,7 @@ async fn list_cluster(client: &Client, query: &Query, mut list: List) -> Result<
         false => Ok(()),
     };
     Events::after(first - 1, keys, None).read_to(client, end, add).await?;
-    list.finish(first, last)
+    Ok(Searched { first, last, gaps: Vec::new() })
 }
 
 /// Returns true for a change that is in range, and that a read of the keys at `first` does not show.
@@ -109,36 +124,35 @@ fn is_listed(revision: i64, is_deletion: bool, first: i64, last: i64) -> bool {
     revision <= last && (revision > first || (revision == first && is_deletion))
 }
 
-async fn list_by_search(
+async fn read_by_search(
     client: &Client,
     query: &Query,
     first: i64,
     last: i64,
-    mut list: List,
-) -> Result<(), ExitError> {
+    list: &mut dyn Versions,
+) -> Result<Searched, ExitError> {
     let key = &query.keys.key;
     let probes_max = if query.from.is_some() { i64::MAX } else { ETCD_PROBES_MAX };
     let found = search::changes(client, &query.keys, first, last, probes_max).await?;
     for revision in found.revisions.into_iter().rev() {
         list.add(revision, key, live::get(client, key, revision.max(first)).await?.as_ref())?;
     }
-    if found.first > first {
-        warn(&format!("the search stopped at revision {}: to search all revisions, pass {first} as FROM", found.first));
-        list.is_complete = false;
-    }
-    list.finish(found.first, last)
+    let gap =
+        || format!("the search stopped at revision {}: to search all revisions, pass {first} as FROM", found.first);
+    Ok(Searched { first: found.first, last, gaps: Vec::from_iter((found.first > first).then(gap)) })
 }
 
-fn list_archive(mut archive: Archive, query: &Query, list: List) -> Result<(), ExitError> {
-    let mut reader = ArchiveReader { keys: &query.keys, list, first: None, last: 0 };
+pub(super) fn read_archive(archive: &Archive, query: &Query, list: &mut dyn Versions) -> Result<Searched, ExitError> {
+    let mut reader = ArchiveReader { keys: &query.keys, list, gaps: Vec::new(), first: None, last: 0 };
     archive.walk(query.from, query.to, &mut |step| reader.visit(step))?;
-    reader.list.finish(reader.first.unwrap_or(reader.last), reader.last)
+    Ok(Searched { first: reader.first.unwrap_or(reader.last), last: reader.last, gaps: reader.gaps })
 }
 
 /// Lists the changes in the successive states of an archive.
 struct ArchiveReader<'a> {
     keys: &'a Keys,
-    list: List,
+    list: &'a mut dyn Versions,
+    gaps: Vec<String>,
     /// The revisions that have been covered so far.
     first: Option<i64>,
     last: i64,
@@ -148,12 +162,12 @@ impl ArchiveReader<'_> {
     fn visit(&mut self, step: Step<'_>) -> Result<(), ExitError> {
         match step {
             Step::Loaded { view, first, last, unix_millis } if last > self.last => {
-                self.list.time = unix_millis.map(Time::Before);
+                self.list.set_time(unix_millis.map(Time::Before));
                 self.add_view(view, first, last)?;
                 self.last = last;
             }
             Step::Replayed { store, unix_millis } if store.revision() > self.last => {
-                self.list.time = Some(Time::At(unix_millis));
+                self.list.set_time(Some(Time::At(unix_millis)));
                 match store.history(self.last, store.revision(), usize::MAX, usize::MAX) {
                     Ok(batches) => self.add_batches(&batches, self.last, store.revision())?,
                     Err(_) => self.add_view(&store.view(), 1, store.revision())?,
@@ -171,8 +185,7 @@ impl ArchiveReader<'_> {
         let first = first.max(next).max(view.compact_revision());
         // The revisions that a bump has skipped hold no versions.
         if self.first.is_some() && first > next && !is_likely_bump(next, first) {
-            warn(&format!("revisions {next} to {} are missing from the backup", first - 1));
-            self.list.is_complete = false;
+            self.gaps.push(format!("revisions {next} to {} are missing from the backup", first - 1));
         }
         self.first.get_or_insert(first);
 

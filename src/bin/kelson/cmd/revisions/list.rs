@@ -7,7 +7,7 @@ use kelson::proto::Record;
 use serde_json::{Value, json};
 
 use super::readable::{Readable, changed_lines, indent};
-use super::{INCOMPLETE, Output, base64, record_json};
+use super::{INCOMPLETE, Output, base64};
 use crate::args::ExitError;
 use crate::common::plural;
 
@@ -23,13 +23,34 @@ pub(super) enum Time {
     Before(u64),
 }
 
+/// The receiver of the versions that a search finds, oldest first.
+pub(super) trait Versions {
+    /// Takes a version, or a deletion if `record` is `None`.
+    fn add(&mut self, revision: i64, key: &[u8], record: Option<&Record>) -> Result<(), ExitError>;
+
+    /// Takes a watch event, which the watch may repeat after a reconnection.
+    fn add_event(&mut self, record: &Record) -> Result<(), ExitError> {
+        self.add(record.mod_revision(), record.key(), (record.version() != 0).then_some(record))
+    }
+
+    /// Sets the time of the versions that are added next.
+    fn set_time(&mut self, _: Option<Time>) {}
+}
+
+/// The revisions that a search has covered.
+pub(super) struct Searched {
+    pub first: i64,
+    pub last: i64,
+    /// Descriptions of the revisions that it had to leave out.
+    pub gaps: Vec<String>,
+}
+
 pub(super) struct List {
     output: Output,
-    readable: Option<Readable>,
+    readable: Readable,
     is_prefix: bool,
     /// The time of the versions that are added next.
-    pub time: Option<Time>,
-    pub is_complete: bool,
+    time: Option<Time>,
     /// The revision of the last event, and its keys so far.
     event_revision: i64,
     event_keys: HashSet<Vec<u8>>,
@@ -40,13 +61,12 @@ pub(super) struct List {
 }
 
 impl List {
-    pub fn new(output: Output, readable: Option<Readable>, is_prefix: bool) -> Self {
+    pub fn new(output: Output, readable: Readable, is_prefix: bool) -> Self {
         Self {
             output,
             readable,
             is_prefix,
             time: None,
-            is_complete: true,
             event_revision: 0,
             event_keys: HashSet::new(),
             previous: HashMap::new(),
@@ -54,9 +74,10 @@ impl List {
             count: 0,
         }
     }
+}
 
-    /// Prints a watch event, unless the watch has repeated it after a reconnection.
-    pub fn add_event(&mut self, record: &Record) -> Result<(), ExitError> {
+impl Versions for List {
+    fn add_event(&mut self, record: &Record) -> Result<(), ExitError> {
         let revision = record.mod_revision();
         if revision > self.event_revision {
             self.event_revision = revision;
@@ -68,16 +89,21 @@ impl List {
         self.add(revision, record.key(), (record.version() != 0).then_some(record))
     }
 
-    /// Prints a version, or a deletion if `record` is `None`.
-    pub fn add(&mut self, revision: i64, key: &[u8], record: Option<&Record>) -> Result<(), ExitError> {
+    fn add(&mut self, revision: i64, key: &[u8], record: Option<&Record>) -> Result<(), ExitError> {
         self.count += 1;
         let text = if self.output.is_json { String::new() } else { self.text(revision, key, record) };
         self.output.print(|| text, || self.json(revision, key, record))
     }
 
+    fn set_time(&mut self, time: Option<Time>) {
+        self.time = time;
+    }
+}
+
+impl List {
     fn text(&mut self, revision: i64, key: &[u8], record: Option<&Record>) -> String {
         // Programs parse the plain list of one key, so it has no column for the time.
-        let time = match self.time.filter(|_| self.is_prefix || self.readable.is_some()) {
+        let time = match self.time.filter(|_| self.is_prefix || self.readable.is_on) {
             Some(Time::At(millis)) => format!("  {}", timestamp::format(millis)),
             Some(Time::Before(millis)) => format!("  before {}", timestamp::format(millis)),
             None => String::new(),
@@ -88,8 +114,8 @@ impl List {
         self.previous_bytes -= before.as_ref().map_or(0, |yaml| key.len() + yaml.len());
         let Some(record) = record else { return format!("{heading}  deleted") };
         let heading = format!("{heading}  version {}", record.version());
-        let Some(yaml) = self.readable.as_ref().and_then(|readable| readable.yaml(record)) else {
-            return format!("{heading}  {}", self.output.value_and_lease(record));
+        let Some(yaml) = self.readable.yaml(record) else {
+            return format!("{heading}  {}", self.readable.quoted(record, self.output));
         };
         let body = before.map_or_else(|| indent("   ", &yaml), |before| changed_lines(&before, &yaml));
         if self.previous_bytes < PREVIOUS_BYTES_MAX {
@@ -101,7 +127,7 @@ impl List {
 
     fn json(&self, revision: i64, key: &[u8], record: Option<&Record>) -> Value {
         let mut line = match record {
-            Some(record) => json!({ "type": "put", "revision": revision, "kv": record_json(record) }),
+            Some(record) => json!({ "type": "put", "revision": revision, "kv": self.readable.json(record) }),
             None => json!({ "type": "delete", "revision": revision }),
         };
         if self.is_prefix {
@@ -115,13 +141,18 @@ impl List {
         line
     }
 
-    /// Prints the summary of a search of the revisions from `first` to `last`.
-    pub fn finish(self, first: i64, last: i64) -> Result<(), ExitError> {
-        let Self { output, count, is_complete, .. } = self;
+    /// Prints the summary.
+    pub fn finish(self, Searched { first, last, gaps }: Searched) -> Result<(), ExitError> {
+        let Self { output, count, .. } = self;
+        let is_complete = gaps.is_empty();
         output.print(
             || format!("Searched revisions {first} to {last}: {}", plural(count, "change")),
             || json!({ "type": "summary", "from": first, "to": last, "changes": count, "complete": is_complete }),
         )?;
-        if is_complete { Ok(()) } else { Err(ExitError::new(INCOMPLETE, "the list may lack versions")) }
+        if is_complete {
+            Ok(())
+        } else {
+            Err(ExitError::new(INCOMPLETE, format!("the list may lack versions: {}", gaps.join("; "))))
+        }
     }
 }

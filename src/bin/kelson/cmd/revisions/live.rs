@@ -9,6 +9,7 @@ use kelson::proto::etcdserverpb::{
     RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchResponse,
 };
 use tokio::time::timeout;
+use tonic::Code;
 
 use super::backoff::{wait_if_throttled, with_backoff};
 use super::{Keys, failure, server};
@@ -77,6 +78,15 @@ pub(super) async fn resolve(client: &Client, keys: &Keys, point: RestorePoint) -
 pub(super) async fn get(client: &Client, key: &[u8], revision: i64) -> Result<Option<Record>, ExitError> {
     let response = range(client, Keys::single(key).at(revision)).await;
     Ok(response.map_err(|error| read_error(&error, revision))?.kvs.pop())
+}
+
+/// Returns true if the key exists and the user may read it.
+pub(super) async fn is_visible(client: &Client, key: &[u8]) -> Result<bool, ExitError> {
+    match range(client, probe(&Keys::single(key), 0)).await {
+        Ok(response) => Ok(response.count > 0),
+        Err(Error::Refused(status)) if status.code() == Code::PermissionDenied => Ok(false),
+        Err(error) => Err(failure(error)),
+    }
 }
 
 /// Explains a failed read at `revision`.

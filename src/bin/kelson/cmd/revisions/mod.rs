@@ -6,10 +6,10 @@ mod backoff;
 mod deletions;
 pub mod diff;
 pub mod history;
+mod kubernetes;
 mod list;
 mod live;
-mod metadata;
-mod namespace;
+mod moment;
 mod plan;
 mod readable;
 mod replay;
@@ -19,6 +19,7 @@ mod scope;
 mod search;
 mod server;
 mod state;
+mod steps;
 pub mod undo;
 mod writer;
 
@@ -29,9 +30,8 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use kelson::internal::backup::{self, catalog::RestorePoint};
 use kelson::internal::base::escape;
-use kelson::proto::Record;
 use kelson::proto::etcdserverpb::RangeRequest;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::args::quote::quote;
 use crate::args::{ExitError, Flag, Matches, option, print, print_stderr};
@@ -144,27 +144,8 @@ impl Output {
             false => escape::text(quote(bytes)),
         }
     }
-
-    fn value_and_lease(self, record: &Record) -> String {
-        match record.lease() {
-            0 => self.quote(record.value()),
-            lease => format!("{} (lease {lease:016x})", self.quote(record.value())),
-        }
-    }
 }
 
 fn base64(bytes: &[u8]) -> String {
     BASE64.encode(bytes)
-}
-
-/// Formats a record with the field names and the encoding of `etcdctl get -w json`.
-fn record_json(record: &Record) -> Value {
-    json!({
-        "key": base64(record.key()),
-        "value": base64(record.value()),
-        "create_revision": record.create_revision(),
-        "mod_revision": record.mod_revision(),
-        "version": record.version(),
-        "lease": record.lease(),
-    })
 }

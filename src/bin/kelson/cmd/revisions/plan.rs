@@ -8,21 +8,23 @@
 //! ```text
 //! {"to":4,"planned_at":9,"details":{"scope":{"prefix":[47],"namespace":null},"unix_millis":1,"is_finished":false}}
 //! ```
+//!
+//! It holds no value. A plan that `--confirm` has shown is kept under another name until the operator
+//! agrees, so that any other end of the command leaves it declined.
 
-use std::collections::BTreeSet;
 use std::io::{self, Write};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use kelson::internal::backup::catalog::RestorePoint;
 use kelson::internal::backup::timestamp;
 use kelson::internal::base::clock::Clock;
-use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use super::scope::Scope;
-use super::{base64, failure, warn};
+use super::{base64, failure};
 use crate::args::ExitError;
 
 /// A plan for a relative time is valid for as long as that time lies back, within these bounds.
@@ -32,6 +34,7 @@ const VALID_MILLIS_MAX: u64 = 15 * 60_000;
 const PENDING_MILLIS_MAX: u64 = 24 * 3_600_000;
 /// The start of every plan's file name.
 const NAME_START: &str = "undo-";
+const DECLINED_START: &str = "declined-";
 
 /// The two points that determine a plan's writes.
 #[derive(Clone, Serialize, Deserialize)]
@@ -91,8 +94,6 @@ pub(super) struct Plans<'a> {
     is_relative: bool,
     etcd_bytes: Option<i64>,
     has_foreign_source: bool,
-    /// The unreadable files that have been reported. One command lists the plans several times.
-    reported: Mutex<BTreeSet<String>>,
 }
 
 impl<'a> Plans<'a> {
@@ -113,7 +114,6 @@ impl<'a> Plans<'a> {
             is_relative: to.trim_end().ends_with("ago"),
             etcd_bytes,
             has_foreign_source,
-            reported: Mutex::default(),
         }
     }
 
@@ -132,7 +132,7 @@ impl<'a> Plans<'a> {
         }
     }
 
-    /// Returns the plan that `--apply` refers to, or `None` if it may plan and apply at once.
+    /// Returns the plan that `--apply` refers to, or `None` if there is none.
     ///
     /// # Errors
     /// Fails if the plan is outdated, or if the operator seems to mean another plan.
@@ -163,15 +163,10 @@ impl<'a> Plans<'a> {
     /// # Errors
     /// Fails if that plan showed another revision, or only some of the selected keys.
     pub fn select_explicit(&self, point: RestorePoint, planned_at: i64) -> Result<Option<Plan>, ExitError> {
-        // This flag is the remedy for plans that cannot be read.
-        if let Ok(Some(own)) = self.load()
+        if let Some(own) = self.load()?
             && own.planned_at == planned_at
         {
             return Ok(Some(own));
-        }
-        if let Err(error) = self.list() {
-            warn(&format!("cannot list the plans: {error}; check --endpoints, --to and --from against the plan"));
-            return Ok(None);
         }
         let mut named = self.pending()?;
         named.retain(|(plan, _)| plan.planned_at == planned_at);
@@ -241,10 +236,7 @@ impl<'a> Plans<'a> {
     fn load(&self) -> Result<Option<Plan>, ExitError> {
         let Some(path) = self.dir.as_ref().map(|dir| dir.join(&self.name)) else { return Ok(None) };
         unless_absent(read(&path)).map_err(|error| {
-            failure(format!(
-                "cannot read the plan in {}: {error}; pass --planned-at, or plan again without --apply",
-                path.display()
-            ))
+            failure(format!("cannot read the plan in {}: {error}; plan again without --apply", path.display()))
         })
     }
 
@@ -259,14 +251,9 @@ impl<'a> Plans<'a> {
         for entry in unless_absent(fs::read_dir(dir))?.into_iter().flatten() {
             let name = entry?.file_name().to_string_lossy().into_owned();
             if name.starts_with(start) {
-                match read(&dir.join(&name)) {
-                    Ok(plan) => plans.push((name, plan)),
-                    Err(error) => {
-                        if self.reported.lock().insert(name.clone()) {
-                            warn(&format!("ignoring the plan in {}: {error}", dir.join(name).display()));
-                        }
-                    }
-                }
+                let path = dir.join(&name);
+                let plan = read(&path).map_err(|error| io::Error::other(format!("{}: {error}", path.display())))?;
+                plans.push((name, plan));
             }
         }
         Ok(plans)
@@ -274,6 +261,44 @@ impl<'a> Plans<'a> {
 
     pub fn save(&self, plan: &Plan) -> io::Result<()> {
         self.write(&self.name, plan)
+    }
+
+    /// Records `plan` as declined, before the operator is asked.
+    pub fn propose(&self, plan: &Plan) -> io::Result<()> {
+        self.write(&self.declined_name(plan), plan)
+    }
+
+    /// Reverses [`Plans::propose`].
+    pub fn accept(&self, plan: &Plan) -> io::Result<()> {
+        let Some(dir) = &self.dir else { return Ok(()) };
+        unless_absent(fs::remove_file(dir.join(self.declined_name(plan)))).map(drop)
+    }
+
+    fn declined_name(&self, plan: &Plan) -> String {
+        format!("{DECLINED_START}{}{}-{}", self.stem, plan.planned_at, &self.name[self.stem.len()..])
+    }
+
+    /// Fails if the operator has declined a plan for these keys, and has not reviewed `plan` since.
+    /// If `is_named`, only a refusal of `plan` itself counts.
+    pub fn check_not_declined(&self, plan: &Plan, is_named: bool) -> Result<(), ExitError> {
+        let saved = self.list().map_err(unlisted)?.into_iter().map(|(_, other)| other);
+        let reviews = saved.filter(|other| (other.to, other.planned_at) == (plan.to, plan.planned_at));
+        let reviews = reviews.filter_map(|other| other.details).filter(|details| details.scope.covers(self.scope));
+        let reviewed_millis = reviews.map(|details| details.unix_millis).max().unwrap_or(0);
+        for (_, declined) in self.list_starting_with(&format!("{DECLINED_START}{}", self.stem)).map_err(unlisted)? {
+            if let Some(details) = declined.details
+                && details.scope.overlaps(self.scope)
+                && details.unix_millis >= reviewed_millis
+                && (!is_named || declined.planned_at == plan.planned_at)
+            {
+                return Err(failure(format!(
+                    "a plan for {} was declined at {}: plan again, without --apply",
+                    details.scope,
+                    timestamp::format(details.unix_millis)
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Marks `plan` as finished, under every `--to` that has selected its revision.
@@ -290,7 +315,8 @@ impl<'a> Plans<'a> {
 
     fn write(&self, name: &str, plan: &Plan) -> io::Result<()> {
         let dir = self.dir.as_ref().ok_or_else(|| io::Error::other("no home directory"))?;
-        fs::create_dir_all(dir)?;
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        // A temporary file has mode 0600.
         let mut file = tempfile::NamedTempFile::new_in(dir)?;
         file.write_all(&serde_json::to_vec(plan)?)?;
         file.as_file().sync_all()?;
@@ -317,7 +343,7 @@ fn check_relative(plan: Plan, to_millis: u64) -> Result<Option<Plan>, ExitError>
 }
 
 fn unlisted(error: io::Error) -> ExitError {
-    failure(format!("cannot list the plans: {error}; pass --planned-at"))
+    failure(format!("cannot read the saved plans: {error}; remove the file, or set XDG_STATE_HOME"))
 }
 
 fn outdated(plan: &Plan, reason: &str) -> ExitError {

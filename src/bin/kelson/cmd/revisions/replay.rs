@@ -17,7 +17,7 @@ use kelson::internal::persist::applied_state::LoadedState;
 use kelson::internal::persist::flush::spill;
 use kelson::internal::state::{Command, ResponseMode};
 
-use super::state::{Origin, State, Step, Visitor};
+use super::state::{Origin, State, Step, Visitor, check_end};
 use super::{check_order, failure, warn};
 use crate::args::ExitError;
 
@@ -40,7 +40,7 @@ struct Target<'a> {
     index: Option<u64>,
     /// The revision, or a lower bound on it if `index` is set.
     revision: i64,
-    ends_early: bool,
+    early_end_unix_millis: Option<u64>,
 }
 
 impl Target<'_> {
@@ -69,19 +69,26 @@ impl Backups {
             let replay = self.seek(target, earlier)?;
             let view = replay.state.store.view();
             let origin = Origin::Cluster(target.timeline.cluster_id);
-            states[position] = Some(State { revision: view.revision(), origin, ends_early: target.ends_early, view });
+            states[position] = Some(State {
+                revision: view.revision(),
+                origin,
+                early_end_unix_millis: target.early_end_unix_millis,
+                view,
+            });
             earlier = Some(replay);
         }
         Ok(states.into_iter().flatten().collect())
     }
 
     /// Visits all archived revisions from `from`, by default the oldest, to `to`.
-    pub fn walk(&mut self, from: Option<RestorePoint>, to: RestorePoint, visit: Visitor<'_>) -> Result<(), ExitError> {
-        self.select_timeline(to)?;
+    pub fn walk(&self, from: Option<RestorePoint>, to: RestorePoint, visit: Visitor<'_>) -> Result<(), ExitError> {
         let to = self.resolve(to)?;
+        check_end(to.early_end_unix_millis)?;
         let mut reached = None;
         if let Some(from) = from {
-            let mut replay = self.seek(&self.resolve(from)?, None)?;
+            let from = self.resolve(from)?;
+            check_end(from.early_end_unix_millis)?;
+            let mut replay = self.seek(&from, None)?;
             if to.is_before(replay.index(), replay.revision()) {
                 check_order(replay.revision(), to.revision)?;
             }
@@ -104,16 +111,6 @@ impl Backups {
         Err(early_end(reached.map(|(_, revision)| revision)))
     }
 
-    /// Ignores all timelines but that of `point`, because their revisions are unrelated.
-    fn select_timeline(&mut self, point: RestorePoint) -> Result<(), ExitError> {
-        if self.catalog.timelines.len() > 1 {
-            let name = self.catalog.plan(point).map_err(failure)?.timeline;
-            warn(&format!("reading only timeline {name}; to read another, append its name to --from"));
-            self.catalog.timelines.retain(|timeline| timeline.name == name);
-        }
-        Ok(())
-    }
-
     fn resolve(&self, point: RestorePoint) -> Result<Target<'_>, ExitError> {
         let plan = self.catalog.plan(point).map_err(failure)?;
         let name = &plan.timeline;
@@ -121,12 +118,9 @@ impl Backups {
         let timeline = self.catalog.timelines.last().filter(|last| last.name == *name).ok_or_else(|| {
             failure(format!("only the earlier timeline {name} has that state: to use it, append its name to --from"))
         })?;
-        let ends_early = matches!(point, RestorePoint::Time(millis) if timeline.end_unix_millis() < millis);
-        if ends_early {
-            let end = timestamp::format(timeline.end_unix_millis());
-            warn(&format!("the backup ends at {end}, before the requested time"));
-        }
-        let target = Target { timeline, bases: plan.bases, index: None, revision: 0, ends_early };
+        let is_early = |end: &u64| matches!(point, RestorePoint::Time(millis) if *end < millis);
+        let early_end_unix_millis = Some(timeline.end_unix_millis()).filter(is_early);
+        let target = Target { timeline, bases: plan.bases, index: None, revision: 0, early_end_unix_millis };
         let (index, revision) = match point {
             RestorePoint::Revision(revision) => return Ok(Target { revision, ..target }),
             RestorePoint::Entry(index) => return Ok(Target { index: Some(index), ..target }),

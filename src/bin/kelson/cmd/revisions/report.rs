@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, Read};
 
+use kelson::internal::base::escape;
 use serde_json::json;
 
 use super::writer::Outcome;
@@ -11,51 +12,75 @@ use crate::args::{ExitError, print_progress};
 use crate::common::plural;
 
 const REPLY_BYTES_MAX: u64 = 64;
+const SKIPPED: [Outcome; 3] = [Outcome::Conflict, Outcome::TooLarge, Outcome::Refused];
 
 pub(super) struct Report {
     output: Output,
     counts: BTreeMap<Outcome, u64>,
-    /// False if neither state has a selected key.
-    pub has_keys: bool,
 }
 
 impl Report {
     pub fn new(output: Output) -> Self {
-        Self { output, counts: BTreeMap::new(), has_keys: true }
+        Self { output, counts: BTreeMap::new() }
     }
 
     pub fn has(&self, outcome: Outcome) -> bool {
         self.counts.contains_key(&outcome)
     }
 
-    pub fn add(&mut self, key: &[u8], outcome: Outcome) -> Result<(), ExitError> {
-        *self.counts.entry(outcome).or_default() += 1;
-        let (name, note) = describe(outcome);
-        self.output.print(
-            || format!("{name:<9} {}{note}", self.output.quote(key)),
-            || json!({ "type": name, "key": base64(key) }),
-        )
+    pub fn has_writes(&self) -> bool {
+        self.counts.keys().any(|outcome| outcome.is_write())
     }
 
-    pub fn finish(&self, is_applying: bool, flags: &str) -> Result<(), ExitError> {
-        let skipped: u64 = [Outcome::Conflict, Outcome::TooLarge].iter().filter_map(|kind| self.counts.get(kind)).sum();
+    /// Prints an outcome. A refusal has a `reason`.
+    pub fn add(&mut self, key: &[u8], outcome: Outcome, reason: Option<&String>) -> Result<(), ExitError> {
+        *self.counts.entry(outcome).or_default() += 1;
+        let (name, note) = describe(outcome);
+        let mut line = json!({ "type": name, "key": base64(key) });
+        let mut note = note.to_owned();
+        if let Some(reason) = reason {
+            line["reason"] = reason.as_str().into();
+            note = format!(" ({})", escape::text(reason));
+        }
+        self.output.print(|| format!("{name:<9} {}{note}", self.output.quote(key)), || line)
+    }
+
+    fn count(&self, outcomes: &[Outcome]) -> u64 {
+        outcomes.iter().filter_map(|outcome| self.counts.get(outcome)).sum()
+    }
+
+    /// Prints the summary of a plan, and `advice` on how to apply it.
+    pub fn finish_plan(&self, advice: &str) -> Result<(), ExitError> {
+        self.summarize(false, "Planned", advice)
+    }
+
+    /// Prints the summary of the writes. Fails unless all of them were made and have stayed.
+    pub fn finish(&self) -> Result<(), ExitError> {
+        let lost = self.count(&[Outcome::Lost]);
+        self.summarize(true, if lost > 0 { "Failed" } else { "Applied" }, "")?;
+        let reason = match self.count(&SKIPPED) {
+            _ if lost > 0 => format!(
+                "a controller has deleted {} again: check their owners, stop kube-controller-manager, and plan again",
+                plural(lost, "restored object")
+            ),
+            0 => return Ok(()),
+            skipped => format!("skipped {}: to review, plan again without --apply", plural(skipped, "key")),
+        };
+        Err(ExitError::new(INCOMPLETE, reason))
+    }
+
+    fn summarize(&self, is_applied: bool, heading: &str, advice: &str) -> Result<(), ExitError> {
         let counts = || self.counts.iter().map(|(outcome, count)| (describe(*outcome).0, *count));
         let list = counts().map(|(name, count)| format!("{name} {count}")).collect::<Vec<_>>().join(", ");
         let counts: BTreeMap<_, _> = counts().collect();
+        let is_complete = self.count(&SKIPPED) == 0 && !self.has(Outcome::Lost);
         self.output.print(
-            || match is_applying {
-                _ if !self.has_keys => "Nothing to undo: no key matches".to_owned(),
-                _ if list.is_empty() => "Nothing to undo: no key differs".to_owned(),
-                true => format!("Applied: {list}"),
-                false => format!("Planned: {list}\nNothing was changed. To apply this plan, pass {flags}"),
+            || match list.is_empty() {
+                true => "Nothing to undo: no key differs".to_owned(),
+                false => format!("{heading}: {list}{advice}"),
             },
-            || json!({ "type": "summary", "applied": is_applying, "complete": skipped == 0, "counts": counts }),
-        )?;
-        if is_applying && skipped > 0 {
-            let reason = format!("skipped {}: to review, plan again without --apply", plural(skipped, "key"));
-            return Err(ExitError::new(INCOMPLETE, reason));
-        }
-        Ok(())
+            || json!({ "type": "summary", "applied": is_applied, "complete": is_complete, "counts": counts }),
+        )
     }
 }
 
@@ -69,6 +94,8 @@ fn describe(outcome: Outcome) -> (&'static str, &'static str) {
         Outcome::Expired => ("expired", " (skipped: its lease has expired)"),
         Outcome::Conflict => ("conflict", " (skipped: changed after the plan was made)"),
         Outcome::TooLarge => ("too-large", " (skipped: its transaction exceeds --max-request-bytes)"),
+        Outcome::Refused => ("refused", ""),
+        Outcome::Lost => ("lost", " (written, but deleted again)"),
     }
 }
 

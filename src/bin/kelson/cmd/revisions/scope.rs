@@ -1,13 +1,10 @@
 //! The keys that an `undo` selects: one key, a prefix, or the objects of a Kubernetes namespace.
-//!
-//! Below its `--etcd-prefix`, the API server stores a namespaced object at `RESOURCE/NAMESPACE/NAME`
-//! and any other at `RESOURCE/NAME`. RESOURCE has two segments for custom resources
-//! (`example.com/widgets`), Services (`services/specs`) and Endpoints (`services/endpoints`).
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::kubernetes::layout::{DEFAULT_ROOT, NAMESPACES, Root};
 use super::{Keys, PREFIX, failure, prefix_bytes};
 use crate::args::quote::quote;
 use crate::args::{ExitError, Flag, Matches, option};
@@ -16,8 +13,6 @@ pub(super) const NAMESPACE: Flag =
     option("namespace", "NAME", "Restore this Kubernetes namespace and its objects, instead of a prefix.");
 pub(super) const ETCD_PREFIX: Flag =
     option("etcd-prefix", "PREFIX", "The API server's flag of this name, for --namespace. The default is /registry.");
-
-const DEFAULT_ETCD_PREFIX: &str = "/registry/";
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Scope {
@@ -45,7 +40,7 @@ impl Scope {
                 _ => Err(failure("required flag(s) \"prefix\" not set: pass a key, --prefix or --namespace")),
             },
             (false, Some(name)) if is_label(name) => {
-                let root = matches.value(ETCD_PREFIX.name).unwrap_or(DEFAULT_ETCD_PREFIX).trim_matches('/');
+                let root = matches.value(ETCD_PREFIX.name).unwrap_or(DEFAULT_ROOT).trim_matches('/');
                 let prefix = format!("/{root}/").replace("//", "/").into_bytes();
                 Ok(Self { prefix, namespace: Some(name.to_owned()), is_single: false })
             }
@@ -58,23 +53,27 @@ impl Scope {
         if self.is_single { Keys::single(&self.prefix) } else { Keys::starting_with(&self.prefix) }
     }
 
-    /// Returns the resource of a key below the API server's prefix, with its final slash.
-    pub fn resource<'a>(&self, key: &'a [u8]) -> Option<&'a [u8]> {
-        let path = key.strip_prefix(self.prefix.as_slice())?;
-        let mut segments = path.split_inclusive(|byte| *byte == b'/');
-        let first = segments.next()?;
-        let second_len = if first.contains(&b'.') || first == b"services/" { segments.next()?.len() } else { 0 };
-        Some(&path[..first.len() + second_len]).filter(|resource| resource.ends_with(b"/"))
+    /// Returns the API server's prefix, for a namespace.
+    pub fn root(&self) -> Root {
+        Root(self.prefix.clone())
+    }
+
+    /// Returns the key whose deletion is undone without `--to`. A prefix has none.
+    pub fn anchor(&self) -> Option<Vec<u8>> {
+        match self.namespace {
+            Some(_) => Some(self.namespace_key()),
+            None => self.is_single.then(|| self.prefix.clone()),
+        }
     }
 
     /// Returns the prefix of the namespace's objects of `resource`.
-    pub fn objects_prefix(&self, resource: &[u8]) -> Vec<u8> {
+    fn objects_prefix(&self, resource: &[u8]) -> Vec<u8> {
         [&self.prefix, resource, self.name(), b"/"].concat()
     }
 
     /// Returns the key of the Namespace object.
-    pub fn namespace_key(&self) -> Vec<u8> {
-        [self.prefix.as_slice(), b"namespaces/", self.name()].concat()
+    fn namespace_key(&self) -> Vec<u8> {
+        [self.prefix.as_slice(), NAMESPACES, self.name()].concat()
     }
 
     fn name(&self) -> &[u8] {
@@ -93,7 +92,7 @@ impl Scope {
             && match (&self.namespace, &other.namespace) {
                 (None, Some(_)) => other.overlaps(self),
                 (Some(_), None) => {
-                    let resource = self.resource(&other.prefix);
+                    let resource = self.root().resource(&other.prefix);
                     resource.is_none_or(|resource| are_nested(&self.objects_prefix(resource), &other.prefix))
                 }
                 _ => are_nested(self.name(), other.name()),
@@ -104,7 +103,7 @@ impl Scope {
 impl fmt::Display for Scope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.namespace {
-            Some(name) if self.prefix == DEFAULT_ETCD_PREFIX.as_bytes() => write!(f, "--namespace {name}"),
+            Some(name) if self.prefix == DEFAULT_ROOT.as_bytes() => write!(f, "--namespace {name}"),
             Some(name) => write!(f, "--namespace {name} --etcd-prefix {}", quote(&self.prefix)),
             None if self.is_single => f.write_str(&quote(&self.prefix)),
             None => write!(f, "--prefix {}", quote(&self.prefix)),

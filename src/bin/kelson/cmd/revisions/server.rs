@@ -13,6 +13,9 @@ use crate::etcdctl::client::{Client, Error};
 pub(super) const ALLOW_STALL: Flag =
     switch("allow-stall", "On etcd, watch from an old revision, although etcd accepts no write while it catches up.");
 
+/// Limit on the revisions that etcd reads under its write lock when a watch starts.
+pub(super) const ETCD_REVISIONS_MAX: i64 = 50_000;
+
 pub(super) enum Server {
     Kelson,
     /// The size of the database is unknown if the user may not read the status.

@@ -1,5 +1,6 @@
 //! The states that `archive` and `replay` yield to `history`, `diff` and `undo`.
 
+use kelson::internal::backup::timestamp;
 use kelson::internal::state::{Store, View};
 use kelson::proto::Record;
 
@@ -19,8 +20,8 @@ pub(super) enum Origin {
 pub(super) struct State {
     pub revision: i64,
     pub origin: Origin,
-    /// True if the backup ends before the requested time.
-    pub ends_early: bool,
+    /// The end of the backup, if that is before the requested time.
+    pub early_end_unix_millis: Option<u64>,
     pub view: View,
 }
 
@@ -30,6 +31,14 @@ impl State {
         let page = self.view.page(&keys.at(self.revision), keys_max, bytes_max).map_err(failure)?;
         Ok((page.records, page.next.is_some()))
     }
+}
+
+/// Fails if a backup ends before the requested time, because it may lack writes from before that time.
+pub(super) fn check_end(early_end_unix_millis: Option<u64>) -> Result<(), ExitError> {
+    let Some(end) = early_end_unix_millis.map(timestamp::format) else { return Ok(()) };
+    Err(failure(format!(
+        "the backup ends before the requested time, and may lack writes: for its last state, pass {end}"
+    )))
 }
 
 /// One step of a walk through an archive. Its changes were made by the time `unix_millis`.

@@ -1,57 +1,65 @@
-//! `kelson undo`: selects the plan and the earlier state, and reports what `writer` does with each
-//! key that differs from that state.
+//! `kelson undo`: selects the plan and the earlier state, and runs the steps of `steps` on them.
 
 use kelson::internal::backup::catalog::RestorePoint;
 use serde_json::json;
 
 use super::backoff::with_backoff;
 use super::deletions::Deletions;
-use super::namespace::Order;
+use super::kubernetes::Selection;
+use super::kubernetes::manager::STOPPED;
 use super::plan::{Plan, Plans};
-use super::report::{self, Report};
-use super::scan::{Differences, Source};
+use super::report;
+use super::scan::Source;
 use super::scope::{ETCD_PREFIX, NAMESPACE, Scope};
-use super::server::{self, ALLOW_STALL, Server};
-use super::state::Origin;
-use super::writer::{Options, Outcome, Writer};
-use super::{FROM, Keys, Output, PREFIX, archive, failure, live, parse_point, warn};
+use super::server::{self, ALLOW_STALL, ETCD_REVISIONS_MAX, Server};
+use super::state::{Origin, check_end};
+use super::steps::{API_SERVER_KEY, DELETE_NEW, SKIP_REFUSED, Steps};
+use super::writer::Outcome;
+use super::{FROM, Keys, Output, PREFIX, archive, failure, live, moment, parse_point, warn};
 use crate::args::{Command, ExitError, Matches, option, switch};
 use crate::common::{KEY_FILE, KMS};
 use crate::etcdctl::client::{Client, Settings};
 
-/// Limits on the writes since a plan, which etcd reads under its write lock when the watch starts.
-const ETCD_REVISIONS_MAX: i64 = 50_000;
+/// Limit on the growth since a plan, which etcd reads under its write lock when the watch starts.
 const ETCD_GROWTH_BYTES_MAX: i64 = 64 << 20;
 
 /// The `undo` command.
 pub const COMMAND: Command = Command {
     name: "undo",
-    usage: "KEY|--prefix PREFIX|--namespace NAME --to REVISION|TIME [--apply|--confirm]",
+    usage: "KEY|--prefix PREFIX|--namespace NAME [--to REVISION|TIME] [--apply|--confirm]",
     long: "Writes an earlier state of a key or a prefix back to a kelson or etcd cluster, as new revisions.
 Without --apply, it prints the plan and remembers its revision in ~/.local/state/kelson. Keys that
 change after that revision are not overwritten. Keys whose lease has expired are listed and skipped.
 
 --namespace restores a deleted Kubernetes namespace, including custom resources, while the control
-plane runs. It leaves out Events, and the Pods that controllers create again.
+plane runs. It leaves out Events, and the Pods that controllers create again. Any undo refuses
+Kubernetes objects that the API server could not read or would not keep.
 
 Each key is written separately. To resume after an interruption, repeat the command. Exits
-with status 3 if it skipped keys that changed after the plan or are too large to write.
+with status 3 if it skipped keys, or if a controller deleted restored objects again.
 
 With --write-out json (-w json), prints one JSON object per line.",
     example: "  kelson undo --prefix /app/ --to 1200
   kelson undo --prefix /app/ --to 1200 --apply
   kelson undo --prefix /app/ --to 2026-12-19T01:07:33Z --from /backup/kelson
-  kelson undo --namespace shop --to '10m ago' --from /backup/kelson --confirm",
+  kelson undo --namespace shop --from /backup/kelson --confirm",
     flags: &[
         PREFIX,
         NAMESPACE,
         ETCD_PREFIX,
-        option("to", "REVISION|TIME", "The state to write back. A time requires continuous backups in --from.")
-            .required(),
-        switch("apply", "Carry out the remembered plan, or a new plan if there is none for these keys."),
+        option(
+            "to",
+            "REVISION|TIME",
+            "The state to write back. A time requires continuous backups in --from. For a deleted key or namespace, \
+             the default is the revision before its deletion.",
+        ),
+        switch("apply", "Carry out the remembered plan. Without one, only restore deleted keys, or else refuse."),
         switch("confirm", "Print the plan, and apply it if you type yes. This loads --from only once."),
-        switch("delete-new", "Also delete the keys that were created after --to."),
+        DELETE_NEW,
         option("planned-at", "REVISION", "Use the plan that was made at this revision, such as on another machine."),
+        SKIP_REFUSED,
+        API_SERVER_KEY,
+        STOPPED,
         FROM,
         switch("allow-other-cluster", "Accept a --from that another cluster wrote."),
         ALLOW_STALL,
@@ -65,12 +73,15 @@ With --write-out json (-w json), prints one JSON object per line.",
 async fn run(matches: Matches) -> Result<(), ExitError> {
     let scope = Scope::new(&matches)?;
     let keys = scope.keys();
-    let is_applying = matches.is_on("apply");
-    if is_applying && matches.is_on("confirm") {
+    let (is_applying, is_asking) = (matches.is_on("apply"), matches.is_on("confirm"));
+    if is_applying && is_asking {
         return Err(failure("pass either --apply or --confirm"));
     }
-    let mut point = parse_point("--to", matches.text("to"))?;
-    let mut planned_at = matches.value("planned-at").map(parse_planned_at).transpose()?;
+    let typed_point = matches.value("to").map(|text| parse_point("--to", text)).transpose()?;
+    if typed_point.is_none() && scope.anchor().is_none() {
+        return Err(failure("--prefix requires --to, which kelson history helps to find"));
+    }
+    let named_at = matches.value("planned-at").map(parse_planned_at).transpose()?;
     let settings = Settings::new(&matches).await?;
     let output = Output::new(&settings)?;
     let mut client = settings.client(&settings.endpoints).await?;
@@ -80,28 +91,32 @@ async fn run(matches: Matches) -> Result<(), ExitError> {
     }
     let cluster_id = live::header(&client, &keys).await?.cluster_id;
     let server = server::identify(&client).await?;
+    let (point, to) = match (typed_point, scope.anchor()) {
+        (Some(point), _) => (point, matches.text("to").to_owned()),
+        (None, key) => {
+            let revision = moment::before_deletion(&matches, &client, &key.unwrap_or_default()).await?;
+            (RestorePoint::Revision(revision), revision.to_string())
+        }
+    };
     let has_source = matches.is_given(FROM.name);
     let has_foreign_source = has_source && matches.is_on("allow-other-cluster");
-    let plans = Plans::new(cluster_id, &scope, matches.text("to"), server.etcd_bytes(), has_foreign_source);
-    let saved = if is_applying { select_plan(&plans, &scope, point, planned_at)? } else { None };
-    if let Some(plan) = &saved {
-        point = RestorePoint::Revision(plan.to);
-        planned_at = Some(plan.planned_at);
-    }
+    let plans = Plans::new(cluster_id, &scope, &to, server.etcd_bytes(), has_foreign_source);
+    let saved = if is_applying { select_plan(&plans, &scope, point, named_at)? } else { None };
+    let point = saved.as_ref().map_or(point, |plan| RestorePoint::Revision(plan.to));
+    let reviewed_at = saved.as_ref().map(|plan| plan.planned_at).or(named_at);
 
-    let current = Source::Cluster(&client, 0);
     let load = async {
         let source = open_source(&matches, &client, &keys, point).await?;
-        let order = match scope.namespace {
-            Some(_) => Some(Order::read(&scope, &source, &current).await?),
-            None => None,
+        let selection = match &scope.namespace {
+            Some(name) => Selection::of_namespace(&scope.root(), name, &source, &Source::Cluster(&client, 0)).await?,
+            None => Selection::of(keys.clone()),
         };
-        Ok::<_, ExitError>((source, order))
+        Ok::<_, ExitError>((source, selection))
     };
     // Loading a backup can take longer than the cluster retains a revision. So the watch of an
     // earlier plan starts before the load, and a new plan takes its revision after the load.
     let mut deletions = None;
-    let (source, order) = match planned_at {
+    let (source, selection) = match reviewed_at {
         Some(revision) => {
             let revisions_since = check_plan_revision(&client, &keys, revision).await? - revision;
             if !matches.is_on(ALLOW_STALL.name) {
@@ -111,70 +126,87 @@ async fn run(matches: Matches) -> Result<(), ExitError> {
         }
         None => load.await?,
     };
-    let planned_at = match planned_at {
+    let planned_at = match reviewed_at {
         Some(revision) => revision,
         None => live::header(&client, &keys).await?.revision,
     };
-    let mut deletions = deletions.unwrap_or_else(|| Deletions::after(planned_at, &keys));
     let revision = source.revision();
-    if is_applying && revision < planned_at && matches!(&source, Source::Archive(state) if state.ends_early) {
-        return Err(failure(format!(
-            "the backup may lack writes from before --to: review the plan first, or pass --to {revision}"
-        )));
+    // The backup of an idle cluster ends early too, but lacks nothing.
+    if let Source::Archive(state) = &source
+        && revision < planned_at
+    {
+        check_end(state.early_end_unix_millis)?;
     }
     if is_applying && !has_source && plans.needs_source(revision, planned_at) {
         return Err(failure("the plan was made with --from and --allow-other-cluster: pass both again"));
     }
-
     let plan = saved.unwrap_or_else(|| plans.create(revision, planned_at));
-    let deletes_new = matches.is_on("delete-new");
-    let flags = plan.flags() + if deletes_new { " --delete-new" } else { "" };
-    remember(&plans, &plan, &matches, &flags)?;
+    if is_applying {
+        plans.check_not_declined(&plan, named_at.is_some())?;
+    }
+
+    let moment = if typed_point.is_none() { ", the last before the deletion" } else { "" };
     output.print(
-        || format!("Undo to revision {revision}, as planned at revision {planned_at}"),
+        || format!("Undo to revision {revision}{moment}, as planned at revision {planned_at}"),
         || json!({ "type": "plan", "to": revision, "planned_at": planned_at }),
     )?;
-
-    let write_keys = async |is_applying: bool, deletions: &mut Deletions| {
-        let mut report = Report::new(output);
-        let mut add = |key: &[u8], outcome| report.add(key, outcome);
-        let options = Options { planned_at, is_applying, deletes_new, is_finished: plan.is_finished() };
-        let mut writer = Writer::new(&client, &keys, options, deletions, &mut add);
-        if let Some(order) = &order {
-            order.write(&mut writer, &source, &current).await?;
-        } else {
-            let mut differences = Differences::new(&keys, source.clone(), current.clone());
-            writer.run(&mut differences, &|_| true).await?;
-            report.has_keys = differences.has_found_keys();
-        }
-        if !report.has_keys {
-            warn(&format!("{scope} matches no key, at revision {revision} or now"));
-        }
-        Ok::<_, ExitError>(report)
+    let deletions = deletions.unwrap_or_else(|| Deletions::after(planned_at, &keys));
+    let mut steps = Steps {
+        matches: &matches,
+        client: &client,
+        scope: &scope,
+        source: &source,
+        selection,
+        plan: &plan,
+        output,
+        deletions,
     };
+    let flags = plan.flags() + &steps.flags();
+    let mut reviewed = steps.review().await?;
+    if is_applying && reviewed_at.is_none() && reviewed.overwrites {
+        return Err(failure(
+            "no plan was found, and this undo would overwrite or delete current values: review it first, without \
+             --apply, or use --confirm",
+        ));
+    }
     if !is_applying {
-        let report = write_keys(false, &mut deletions).await?;
-        report.finish(false, &flags)?;
-        let has_writes = [Outcome::Restore, Outcome::Revert, Outcome::Delete].into_iter().any(|kind| report.has(kind));
-        if !matches.is_on("confirm") || !has_writes {
+        let report = steps.print_plan(&reviewed).await?;
+        if !is_asking {
+            remember(plans.save(&plan), &flags);
+            return report.finish_plan(&format!("\nNothing was changed. To apply this plan, pass {flags}"));
+        }
+        report.finish_plan("")?;
+        if !report.has_writes() {
             return Ok(());
         }
-        deletions.read_during(&client, report::confirm()).await?;
+        let proposed = plans.propose(&plan);
+        steps.deletions.read_during(&client, report::confirm()).await?;
+        remember(proposed.and_then(|()| plans.save(&plan)).and_then(|()| plans.accept(&plan)), &flags);
+        // The cluster has changed while the operator was reading.
+        reviewed = steps.review().await?;
     }
-    let report = write_keys(true, &mut deletions).await.map_err(|ExitError { code, text }| {
-        let reason = text.as_deref().unwrap_or("stdout is closed");
-        ExitError::new(code, format!("{reason}\nThe undo is unfinished. Resume it with {flags}"))
-    })?;
-    // The same plan can write a key that was too large, once the limit has been raised.
-    if !report.has(Outcome::TooLarge)
-        && let Err(error) = plans.finish(&plan)
-    {
-        warn(&format!("cannot mark the plan as applied: {error}"));
+    steps.check(&reviewed, &server).await?;
+    if is_applying {
+        match plans.save(&plan) {
+            // An earlier plan would be lost too, and with it the protection of later writes.
+            Err(error) if named_at.is_none() => {
+                return Err(failure(format!(
+                    "cannot remember plans ({error}): pass the --planned-at that the plan printed with its --to, or \
+                     use --confirm"
+                )));
+            }
+            result => remember(result, &flags),
+        }
     }
-    report.finish(true, &flags)
+    let report = steps.apply(reviewed, &flags).await?;
+    // The same plan can write a skipped key, once the limit or the reason is gone.
+    let is_finished = !report.has(Outcome::TooLarge) && !report.has(Outcome::Refused);
+    let marked = if is_finished { plans.finish(&plan) } else { Ok(()) };
+    report.finish()?;
+    marked.map_err(|error| failure(format!("the undo has finished, but its plan cannot be marked as applied: {error}")))
 }
 
-/// Returns the saved plan that `--apply` refers to, and tells the operator what will be done.
+/// Returns the saved plan that `--apply` refers to.
 fn select_plan(
     plans: &Plans<'_>,
     scope: &Scope,
@@ -184,36 +216,20 @@ fn select_plan(
     if let Some(revision) = planned_at {
         return plans.select_explicit(point, revision);
     }
-    let plan = plans.select(point)?;
-    match &plan {
-        Some(plan) if plan.is_finished() => {
-            warn(
-                "this plan has been applied, so no key is restored; to undo later changes, plan again without --apply",
-            );
-        }
-        Some(plan) if matches!(point, RestorePoint::Time(_)) => {
-            warn(&format!("--to means revision {}, as planned; to update it, plan again without --apply", plan.to));
-        }
-        Some(_) => {}
+    match plans.select(point)? {
         // An unset shell variable must not roll back the whole keyspace.
         None if scope.prefix.is_empty() => {
-            return Err(failure("an empty --prefix selects all keys: review the plan first, without --apply"));
+            Err(failure("an empty --prefix selects all keys: review the plan first, without --apply"))
         }
-        None => warn("no plan was found, so a new one is applied without review"),
+        plan => Ok(plan),
     }
-    Ok(plan)
 }
 
-fn remember(plans: &Plans<'_>, plan: &Plan, matches: &Matches, flags: &str) -> Result<(), ExitError> {
-    let Err(error) = plans.save(plan) else { return Ok(()) };
-    // An earlier plan would be lost too, and with it the protection of later writes.
-    if matches.is_on("apply") && !matches.is_given("planned-at") {
-        return Err(failure(format!(
-            "cannot remember plans ({error}): pass the --planned-at that the plan printed with its --to, or use --confirm"
-        )));
+/// Reports a plan that was not saved. That is safe, because `--apply` then requires `flags`.
+fn remember(saved: std::io::Result<()>, flags: &str) {
+    if let Err(error) = saved {
+        warn(&format!("cannot remember the plan ({error}): to apply or resume it, you must pass {flags}"));
     }
-    warn(&format!("cannot remember the plan ({error}): to apply or resume it, you must pass {flags}"));
-    Ok(())
 }
 
 fn parse_planned_at(text: &str) -> Result<i64, ExitError> {

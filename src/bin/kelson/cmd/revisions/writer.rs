@@ -46,9 +46,17 @@ pub(super) enum Outcome {
     Expired,
     Conflict,
     TooLarge,
+    /// The API server could not read the object, or would not keep it.
+    Refused,
+    /// The object was written, and has been deleted again.
+    Lost,
 }
 
 impl Outcome {
+    pub fn is_write(self) -> bool {
+        matches!(self, Self::Restore | Self::Revert | Self::Delete)
+    }
+
     fn of_write(difference: &Difference) -> Self {
         match difference {
             Difference { new: None, .. } => Self::Restore,
@@ -58,20 +66,23 @@ impl Outcome {
     }
 }
 
-pub(super) struct Options {
+#[derive(Clone, Copy)]
+pub(super) struct Options<'a> {
     pub planned_at: i64,
     pub is_applying: bool,
     pub deletes_new: bool,
     /// True if the plan has been applied, so that no earlier value may be written again.
     pub is_finished: bool,
+    /// The keys that must not be written, with the reasons.
+    pub refusals: &'a HashMap<Vec<u8>, String>,
 }
 
-type Reporter<'a> = &'a mut dyn FnMut(&[u8], Outcome) -> Result<(), ExitError>;
+type Reporter<'a> = &'a mut dyn FnMut(&Difference, Outcome) -> Result<(), ExitError>;
 
 pub(super) struct Writer<'a> {
     client: &'a Client,
     keys: &'a Keys,
-    options: Options,
+    options: Options<'a>,
     report: Reporter<'a>,
     deletions: &'a mut Deletions,
 }
@@ -80,16 +91,11 @@ impl<'a> Writer<'a> {
     pub fn new(
         client: &'a Client,
         keys: &'a Keys,
-        options: Options,
+        options: Options<'a>,
         deletions: &'a mut Deletions,
         report: Reporter<'a>,
     ) -> Self {
         Self { client, keys, options, report, deletions }
-    }
-
-    /// Returns false in a dry run.
-    pub fn is_applying(&self) -> bool {
-        self.options.is_applying
     }
 
     /// Reports one outcome for each selected difference between the earlier state and the current one.
@@ -129,7 +135,9 @@ impl<'a> Writer<'a> {
         let (mut pending, mut reason) = (Vec::from_iter(batch), "a comparison keeps failing".to_owned());
         for attempt in 1..=ATTEMPTS_MAX {
             let writes = self.select_writes(std::mem::take(&mut pending)).await?;
-            let requests = writes.iter().map(|one| guarded_write(one.key(), mod_revision(&one.new), one.old.as_ref()));
+            let requests = writes.iter().map(|one| {
+                guarded_write(one.key(), mod_revision(&one.new), one.old.as_ref().map(|old| (old.value(), old.lease())))
+            });
             let client = self.client;
             let responses = join_all(requests.map(|request| with_backoff(move || client.txn(request.clone())))).await;
             let (mut outcomes, mut result) = (Vec::new(), Ok(()));
@@ -151,12 +159,12 @@ impl<'a> Writer<'a> {
                     }
                 };
                 match outcome {
-                    Some(outcome) => outcomes.push((difference.key(), outcome)),
+                    Some(outcome) => outcomes.push((difference, outcome)),
                     None => pending.push(difference),
                 }
             }
             // Report last, so that a blocked or closed stdout cannot hold up a retraction.
-            outcomes.into_iter().try_for_each(|(key, outcome)| (self.report)(key, outcome))?;
+            outcomes.into_iter().try_for_each(|(difference, outcome)| (self.report)(difference, outcome))?;
             if pending.is_empty() || result.is_err() {
                 return result;
             }
@@ -183,13 +191,14 @@ impl<'a> Writer<'a> {
                 Some(old) if !is_alive[&old.lease()] => Outcome::Expired,
                 Some(_) if self.options.is_finished => Outcome::Conflict,
                 _ if has_changed => Outcome::Conflict,
+                _ if self.options.refusals.contains_key(difference.key()) => Outcome::Refused,
                 _ if !self.options.is_applying => Outcome::of_write(difference),
                 _ => {
                     writes.push(difference);
                     continue;
                 }
             };
-            (self.report)(difference.key(), outcome)?;
+            (self.report)(difference, outcome)?;
         }
         Ok(writes)
     }
@@ -253,8 +262,8 @@ fn is_too_large(error: &Error) -> bool {
         || matches!(error, Error::Refused(status) if status.message().contains("message larger than max"))
 }
 
-/// Builds a put of `record`, or a delete without one, for a key that is still at `revision`.
-fn guarded_write(key: &[u8], revision: i64, record: Option<&Record>) -> pb::TxnRequest {
+/// Builds a put of a value with its lease, or a delete without one, for a key that is still at `revision`.
+pub(super) fn guarded_write(key: &[u8], revision: i64, put: Option<(&[u8], i64)>) -> pb::TxnRequest {
     let key = Bytes::copy_from_slice(key);
     let compare = pb::Compare {
         key: key.clone(),
@@ -262,9 +271,9 @@ fn guarded_write(key: &[u8], revision: i64, record: Option<&Record>) -> pb::TxnR
         target_union: Some(pb::compare::TargetUnion::ModRevision(revision)),
         ..Default::default()
     };
-    let request = match record {
-        Some(record) => {
-            let (value, lease) = (Bytes::copy_from_slice(record.value()), record.lease());
+    let request = match put {
+        Some((value, lease)) => {
+            let value = Bytes::copy_from_slice(value);
             Request::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() })
         }
         None => Request::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() }),
