@@ -47,7 +47,8 @@ export async function open(failures, told = () => {}) {
   /** Waits until an expression holds, for at least a minute before it gives up. */
   const holds = async (expression) => {
     for (let left = 600; left; left--) {
-      if (await evaluate(expression)) return true;
+      // An evaluation fails while the page reloads.
+      if (await evaluate(expression).catch(() => false)) return true;
       await pause(100);
     }
     return false;

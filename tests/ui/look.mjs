@@ -156,7 +156,8 @@ for (const [name, sees, hidden] of [['alice', '/shop/prices', '/secret'], ['root
   if (hidden) expect(!(await evaluate(`document.querySelector('#prefixes').textContent.includes('${hidden}')`)), `${name} sees ${hidden}`);
   await evaluate("location.hash = '#/status'");
   expect(await shows(name === 'root' ? 'web browser' : 'Log in as root'), `${name}: clients are shown to the wrong ones, or to nobody`);
-  await evaluate("location.hash = '#/keys'; document.getElementById('who').click(); document.getElementById('user').value = ''");
+  await evaluate("location.hash = '#/keys'; document.getElementById('who').click()");
+  expect(await shows('You have logged out'), `${name} is not logged out`);
 }
 const staleToken = JSON.stringify({ code: 3, message: 'etcdserver: revision of auth store is old' });
 expect(await evaluate(`import('/ui/ask.js').then(({ refusalOf }) => refusalOf(${staleToken}).code)`) === 16, 'a stale token does not prompt a login');

@@ -71,7 +71,15 @@ async function checkSecrets() {
     await put('/secret', secret('hunter4'));
     await pause(100);
   }
-  await matches('#changes', /Kubernetes object/);
+  await matches('#changes', /secret\d+ B/);
+  await put('/secret.yaml', base64('kind: Secret\nstringData: {a: hunter5}'));
+  await put('/secret.cbor', base64('\xd9\xd9\xf7\xa2Ddata\xa1AaGhunter6DkindFSecret'));
+  await matches('#changes', /secret\.cbor/);
+  assert.doesNotMatch(await textOf('#changes'), /hunter/);
+  for (const key of ['/secret.yaml', '/secret.cbor']) {
+    await openKey(key, /may be a Secret: <masked/);
+    assert.doesNotMatch(await textOf('#keys'), /hunter|Hex/);
+  }
 }
 
 async function checkOtherValues() {

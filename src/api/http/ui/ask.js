@@ -31,7 +31,7 @@ export async function fetched(url, options = {}) {
   const headers = token && /\/v3\/|\/debug\//.test(url) ? { authorization: token } : {};
   const signal = options.signal ?? AbortSignal.timeout(options.patience ?? PATIENCE);
   try {
-    return await fetch(url, { ...options, headers, signal });
+    return await fetch(url, { ...options, headers, signal, cache: 'no-store' });
   } catch (error) {
     if (options.signal?.aborted) throw error;
     throw new Refusal(reasonOf(url, error, options.patience ?? PATIENCE));
@@ -52,6 +52,7 @@ export async function ask(path, request = {}, options = {}) {
   const used = sessionStorage.getItem('token');
   const response = await fetched(`${options.member ?? home}/v3/${path}`, { ...options, method: 'POST', body: JSON.stringify(request) });
   const text = await response.text();
+  if (response.ok && path === 'kv/range' && !request.count_only) noteAccess(request.range_end ? 'list' : 'key', request);
   if (response.ok) return JSON.parse(text);
   let answer = { message: text.trim() || response.statusText };
   try {
@@ -77,7 +78,8 @@ export function refusalOf({ message, error, code }, used, status) {
   const text = message ?? error ?? 'unknown error';
   // Without a token, with one that has ended, and with one of a changed user.
   if (code === 16 || /user name is empty|invalid auth token|revision of auth store is old/.test(text)) {
-    if (used === sessionStorage.getItem('token')) offerLogin(used ? 'Your session has expired. Log in again.' : null);
+    if (!used) offerLogin();
+    else if (used === sessionStorage.getItem('token')) endSession('Your session has expired. Log in again.');
     return new Refusal('Log in to see this.', 16);
   }
   return new Refusal(text, status === 404 ? 404 : code);
@@ -121,19 +123,49 @@ export function again() {
 
 // ---- Users. ----
 
-export function offerLogin(reason) {
-  if (reason) at('refused').textContent = reason;
+/** Discards all that this page holds, including its watches and the requests in flight. */
+function reload() {
+  document.body.hidden = true;
+  location.reload();
+}
+
+/** Removes the session from the browser's storage and from the URL, and starts again with the login form. */
+function endSession(reason) {
   sessionStorage.removeItem('token');
-  at('who').hidden = true;
-  if (at('login').hidden) {
-    at('login').hidden = false;
-    at('user').focus();
-  }
+  sessionStorage.removeItem('user');
+  sessionStorage.setItem('ended', reason);
+  history.replaceState(null, '', location.pathname + location.hash.split('/', 2).join('/'));
+  reload();
+}
+
+/** The keys that each part of the page has read last. */
+const accessed = new Map();
+
+export function noteAccess(part, { key, range_end: end }) {
+  accessed.set(part, { key, range_end: end, count_only: true, serializable: true });
+}
+
+/** Ends the session if the user may no longer read those keys: a role was revoked, or authentication was enabled. */
+export async function checkAccess() {
+  const isDenied = (request) => ask('kv/range', request).then(() => false, ({ code }) => code === 7 || code === 16);
+  const denied = await Promise.all([...accessed.values()].map(isDenied));
+  if (denied.includes(true) && !document.body.hidden) endSession('Your permissions have changed. Log in again.');
+}
+
+function offerLogin() {
+  if (!at('login').hidden) return;
+  at('login').hidden = false;
+  at('user').focus();
 }
 
 export function showUser() {
   at('who').hidden = !sessionStorage.getItem('token');
   at('who').textContent = `Log out ${sessionStorage.getItem('user') ?? ''}`;
+  const reason = sessionStorage.getItem('ended');
+  sessionStorage.removeItem('ended');
+  if (!reason) return;
+  at('refused').textContent = reason;
+  offerLogin();
 }
 
 at('login').addEventListener('submit', async (event) => {
@@ -142,6 +174,8 @@ at('login').addEventListener('submit', async (event) => {
     const { token } = await ask('auth/authenticate', { name: at('user').value, password: at('password').value });
     sessionStorage.setItem('token', token);
     sessionStorage.setItem('user', at('user').value);
+    // These keys were read before authentication was enabled.
+    if (accessed.size) return reload();
     at('password').value = '';
     at('login').hidden = true;
     showUser();
@@ -152,8 +186,12 @@ at('login').addEventListener('submit', async (event) => {
   }
 });
 
-at('who').addEventListener('click', () => {
-  offerLogin('You have logged out.');
-  dispatchEvent(new Event('logout'));
-  again();
+at('who').addEventListener('click', () => endSession('You have logged out.'));
+
+// The back/forward cache would bring this page back after its session has ended in a later one.
+addEventListener('pagehide', () => {
+  document.body.hidden = true;
+});
+addEventListener('pageshow', ({ persisted }) => {
+  if (persisted) reload();
 });

@@ -5,7 +5,7 @@ import { bytes, make } from './plots.js';
 import { deletionsIn } from './replay.js';
 import { advertisedUrl } from './status.js';
 import { undoCommand } from './undo.js';
-import { base64Of, bytesOf, formsOf, leaseId, mayBeKubernetes, nameOf } from './values.js';
+import { base64Of, bytesOf, formsOf, leaseId, mayNeedMember, nameOf } from './values.js';
 
 const VERSIONS_PER_PAGE = 20;
 const RENDER_TIMEOUT_MS = 30000;
@@ -49,11 +49,11 @@ async function readVersions(key, revision) {
 }
 
 /** Returns the forms of a value as [name, text]. The raw forms of a possible Secret are left out until it is revealed. */
-async function describe({ value }, isRevealed) {
+async function describe({ key, value }, isRevealed) {
   const content = bytesOf(value);
-  if (!mayBeKubernetes(content)) return { forms: formsOf(content), isSensitive: false };
+  if (!mayNeedMember(bytesOf(key), content)) return { forms: formsOf(content), isSensitive: false };
   try {
-    const { yaml, is_secret: isSensitive } = await render({ value: { stored: value }, show_secrets: isRevealed });
+    const { yaml, is_secret: isSensitive } = await render({ key, value: { stored: value }, show_secrets: isRevealed });
     const raw = isSensitive && !isRevealed ? [] : formsOf(content);
     return { forms: yaml ? [['Kubernetes', yaml], ...raw] : raw, isSensitive };
   } catch (error) {
@@ -71,7 +71,7 @@ async function compare(pair, form, isRevealed) {
     // Masked values are comparable only if one request decodes both objects.
     return name === 'Kubernetes' ? { stored: version.value } : { text };
   }));
-  const { diff } = await render({ previous, value, show_secrets: isRevealed });
+  const { diff } = await render({ key: pair[0].key, previous, value, show_secrets: isRevealed });
   if (diff === null) return ['These values have too many lines to compare.'];
   if (!diff) return [pair[0].value === pair[1].value ? 'The values are identical.' : 'The values differ, but not in this form.'];
   const text = `From revision ${sorted[0].mod_revision} to ${sorted[1].mod_revision}:\n${diff}`;
@@ -158,9 +158,3 @@ export async function show(key, revision = 0n) {
   });
   if (matchMedia('(max-width: 760px)').matches) at('detail').scrollIntoView({ block: 'start' });
 }
-
-const placeholder = at('detail').firstChild;
-addEventListener('logout', () => {
-  choices++;
-  at('detail').replaceChildren(placeholder);
-});

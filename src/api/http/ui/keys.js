@@ -4,7 +4,7 @@ import { ask, at, complain, here, page, Refusal } from './ask.js';
 import { show } from './detail.js';
 import { bytes, count, make, mapIn, rowsIn, shorten } from './plots.js';
 import { deletionsIn, watchResponses } from './replay.js';
-import { base64Of, bytesOf, encode, endOf, formsOf, leaseId, mayBeKubernetes, nameOf } from './values.js';
+import { base64Of, bytesOf, encode, endOf, formsOf, leaseId, mayNeedMember, nameOf } from './values.js';
 
 const KEYS_MAX = 100;
 const EVENTS_MAX = 200;
@@ -52,8 +52,11 @@ function rangeOf(start) {
 
 function goTo(text) {
   const hash = `#/keys/${encodeURIComponent(text)}`;
-  if (location.hash === hash) list();
-  else location.hash = hash;
+  // The browser's history outlives a session, so it gets no key of a user who is logged in.
+  if (location.hash === hash || sessionStorage.getItem('token')) {
+    at('prefix').value = text;
+    list();
+  } else location.hash = hash;
 }
 
 /** How often keys were listed. An answer is for the last question; those before it may come later. */
@@ -171,17 +174,12 @@ function entryOf({ type, kv }) {
     show(key);
   });
   const value = bytesOf(kv.value);
-  const preview = mayBeKubernetes(value) ? `Kubernetes object, ${bytes(value.length)}` : formsOf(value.subarray(0, 400))[0][1].replace(/\s+/g, ' ').slice(0, 200);
+  const preview = value.length && mayNeedMember(key, value) ? bytes(value.length) : formsOf(value.subarray(0, 400))[0][1].replace(/\s+/g, ' ').slice(0, 200);
   return make('li', {}, make('span', { className: 'quiet' }, kv.mod_revision), make('span', { className: isDelete ? 'delete' : '' }, isDelete ? 'delete' : 'put'),
     make('span', {}, name), make('span', { className: 'quiet' }, preview));
 }
 
 export const endWatch = () => watching?.abort();
-addEventListener('logout', () => {
-  lists++;
-  endWatch();
-  for (const id of ['list', 'count', 'changes', 'prefixes']) at(id).replaceChildren();
-});
 at('deleted').addEventListener('click', listDeleted);
 at('live').addEventListener('click', () => {
   if (watching) endWatch();

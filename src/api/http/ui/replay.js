@@ -1,6 +1,6 @@
 // Reads watch streams from the JSON gateway, and replays the retained history to find deleted keys.
 
-import { fetched, here, Refusal, refusalOf } from './ask.js';
+import { fetched, here, noteAccess, Refusal, refusalOf } from './ask.js';
 
 const SEARCH_TIMEOUT_MS = 60000;
 /** The first attempt learns the compaction revision, and another compaction may interrupt the second. */
@@ -24,6 +24,7 @@ export async function* watchResponses(requests, signal) {
       const { result, error } = JSON.parse(line);
       if (error) throw refusalOf(error, token);
       if (result.canceled && !result.compact_revision) throw refusalOf({ message: result.cancel_reason || 'The member cancelled the watch.' }, token);
+      if (result.created) noteAccess('watch', requests[0].create_request);
       yield result;
     }
   }

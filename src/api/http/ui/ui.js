@@ -1,6 +1,6 @@
 // The status page: which view is shown, and what is asked for meanwhile.
 
-import { again, at, every, here, isElsewhere, showUser, turn } from './ask.js';
+import { again, at, checkAccess, every, showUser, turn } from './ask.js';
 import { lookAtFaults } from './faults.js';
 import { endWatch, list, lookAtLeases, lookAtPrefixes } from './keys.js';
 import { refreshEvents, refreshFindings } from './overview.js';
@@ -27,6 +27,7 @@ function route() {
   }
   if (view === 'keys') {
     at('prefix').value = decoded(rest.join('/'));
+    if (sessionStorage.getItem('token')) history.replaceState(null, '', '#/keys');
     list();
   } else endWatch();
   turn();
@@ -54,6 +55,7 @@ addEventListener('keydown', (event) => {
 await lookAtFaults();
 every(500, null, lookAtFaults);
 every(5000, null, lookAtMembers);
+every(5000, null, checkAccess);
 every(5000, 'status', refreshEvents);
 every(10000, 'status', refreshFindings);
 every(10000, 'status', lookAtHistory);

@@ -68,10 +68,10 @@ function dump(bytes) {
   return lines.join('\n');
 }
 
-/** Returns true if the member may be able to decode the value. Until it has, the value may be a Secret. */
-export function mayBeKubernetes(bytes) {
-  const text = new TextDecoder().decode(bytes);
-  return text.startsWith('k8s\0') || text.startsWith('apiVersion: v1\n') || (/^\s*\{/.test(text) && /"apiVersion"|"kind":"Secret"/.test(text));
+/** Returns true if the value may be a Kubernetes object or hold a Secret. Only the member can tell, in `readable/detect.rs`. */
+export function mayNeedMember(key, bytes) {
+  const text = textOf(bytes);
+  return text === null || /(^|\/)secrets\//.test(nameOf(key)) || /kind|apiVersion|BZh9|\\u00|[\w+/=\\\r\n]{32}/.test(text);
 }
 
 export const leaseId = (id) => BigInt.asUintN(64, BigInt(id)).toString(16);
