@@ -64,11 +64,6 @@ impl Renderer {
     pub fn yaml_of_any_kind(&self, key: &[u8], value: &[u8]) -> Option<String> {
         self.yaml(key, value).or_else(|| print(Envelope::parse(value)?.decode_unknown_kind()?))
     }
-
-    /// Returns the text that replaces the whole value, or `None` if its bytes may be shown.
-    pub fn placeholder(&self, key: &[u8], value: &[u8]) -> Option<String> {
-        self.mask.as_ref().filter(|_| is_secret(key, value)).map(|mask| mask.placeholder(value))
-    }
 }
 
 /// Returns true if `value` may be a Kubernetes Secret, or may contain one.

@@ -134,7 +134,7 @@ fn a_possible_secret_is_masked_in_every_encoding() {
     for (position, value) in values.into_iter().enumerate() {
         let text = renderer.yaml_of_any_kind(b"k", value).unwrap_or_default();
         assert!(text.contains("<masked") && !text.contains("hunter") && !text.contains("H4sI"), "{position}: {text}");
-        assert!(renderer.placeholder(b"k", value).is_some() && Renderer::new(true).placeholder(b"k", value).is_none());
+        assert!(is_secret(b"k", value), "{position}");
     }
     assert!(is_secret(b"/registry/secrets/shop/a", b"hunter2"));
     let others: [&[u8]; 5] = [

@@ -50,7 +50,12 @@ async fn chains_and_bundles_are_announced_and_the_metric_follows_the_pair_in_use
     member.start("", "");
     member.ready().await;
 
-    let checked = stdout(Command::new(KELSON).current_dir(root).arg("check-config").args(&flags));
+    let checked = stdout(
+        Command::new(KELSON)
+            .current_dir(root)
+            .args(["check-config", "--listen-peer-urls=https://127.0.0.1:1"])
+            .args(&flags),
+    );
     let explained = stdout(Command::new(KELSON).args(["explain", "--time=10ms", "-w=json", &member.client_url]));
     let findings =
         serde_json::from_str::<serde_json::Value>(&explained).unwrap()["clusters"][0]["findings"].to_string();

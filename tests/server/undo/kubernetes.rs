@@ -72,7 +72,7 @@ async fn a_namespace_is_written_after_its_objects_and_each_object_after_its_owne
 }
 
 #[tokio::test]
-async fn objects_are_readable_on_a_terminal_and_secrets_are_masked_everywhere() {
+async fn objects_are_readable_on_a_terminal_and_unchanged_in_a_pipe() {
     let member = TestServer::start().await;
     let shell = Shell::new(&member.endpoint);
     for name in ["old", "new"] {
@@ -84,11 +84,8 @@ async fn objects_are_readable_on_a_terminal_and_secrets_are_masked_everywhere() 
     for line in ["history /s", "history --prefix /", "diff --prefix / 2 3"] {
         let text = shell.expect(format!("{line} --readable"), 0, "\n  -  name: old\n  +  name: new\n").await;
         assert!(!text.contains("c2VjcmV0"), "{text}");
-        assert!(!shell.expect(line, 0, "<masked").await.contains("c2VjcmV0"));
-        assert!(!shell.expect(format!("{line} -w json"), 0, r#""masked":"<masked"#).await.contains(r#""value":"ey"#));
-        let line = format!("{line} --show-secrets");
-        shell.expect(&line, 0, r#"\"a\":\"c2VjcmV0\""#).await;
-        assert_eq!(shell.json(&format!("{line} --readable")).await, shell.json(&line).await);
+        shell.expect(line, 0, r#"\"a\":\"c2VjcmV0\""#).await;
+        assert_eq!(shell.json(&format!("{line} --readable")).await, shell.json(line).await);
     }
     let text = shell.expect("diff --prefix / 3 --readable", 0, "\n  + \"plain\"\n").await;
     assert!(text.contains("masked") && !text.contains("c2VjcmV0"), "{text}");
@@ -97,7 +94,7 @@ async fn objects_are_readable_on_a_terminal_and_secrets_are_masked_everywhere() 
     if !Command::new("script").arg("--version").output().is_ok_and(|output| output.status.success()) {
         return skip("util-linux's `script` is not installed");
     }
-    for (flag, part) in [("", "+  name: new"), ("--readable=false", "version 1  <masked")] {
+    for (flag, part) in [("", "+  name: new"), ("--readable=false", "c2VjcmV0")] {
         let line = format!("{KELSON} history /s --endpoints {} --command-timeout 1m {flag}", member.endpoint);
         let mut terminal = Command::new("script");
         terminal.args(["-qec", &line, "/dev/null"]).stdin(Stdio::null());

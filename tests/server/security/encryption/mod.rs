@@ -169,7 +169,7 @@ async fn no_plaintext_key_or_value_reaches_disk() {
         // member's disk.
         let saved = directory.path().join("saved.db");
         let (is_saved, printed) =
-            run(&["ctl", "snapshot", "save", saved.to_str().unwrap(), "--endpoints", &member.client_url]);
+            run(&["ctl", "snapshot", "save", saved.to_str().unwrap(), "--in-clear", "--endpoints", &member.client_url]);
         assert!(is_saved, "{printed}");
         assert!(fs::read(&saved).unwrap().windows(11).any(|part| part == b"hidden-text"));
         wait_for_backup(&member, 60).await;
@@ -181,7 +181,14 @@ async fn no_plaintext_key_or_value_reaches_disk() {
             &["inspect", data],
             &["backup", "verify", "--from", from],
             &["backup", "drill", "--from", from],
-            &["export", "etcd-data-dir", data, "--data-dir", directory.path().join("etcd").to_str().unwrap()],
+            &[
+                "export",
+                "etcd-data-dir",
+                data,
+                "--in-clear",
+                "--data-dir",
+                directory.path().join("etcd").to_str().unwrap(),
+            ],
         ] {
             let (is_read, refused) = run(args);
             assert!(!is_read && refused.contains("--encryption-key-file"), "{args:?}: {refused}");

@@ -43,7 +43,7 @@ async fn commands_take_their_keys_from_a_pipe() {
         piped snapshot restore s.db --data-dir from-file
         piped restore --from backups --data-dir from-backups
         piped recover "$1" --data-dir recovered
-        piped export etcd-data-dir s.db --data-dir etcd
+        piped export etcd-data-dir s.db --data-dir etcd --in-clear
         for dir in from-file from-backups recovered; do
             "$0" verify $dir --encryption-key-file keys
             if "$0" verify $dir; then exit 1; fi

@@ -7,7 +7,7 @@ use serde_json::json;
 use super::readable::{READABLE, Readable, SHOW_SECRETS, changed_lines, indent};
 use super::scan::{Difference, Differences, Source};
 use super::state::check_end;
-use super::{FROM, Keys, Output, PREFIX, archive, base64, failure, live, point_arg, warn};
+use super::{FROM, Keys, Output, PREFIX, archive, base64, failure, live, point_arg, record_json, warn};
 use crate::args::{Command, ExitError, Matches};
 use crate::common::{KEY_FILE, KMS};
 use crate::etcdctl::client::Settings;
@@ -19,8 +19,6 @@ pub const COMMAND: Command = Command {
     long: "Shows the keys that were added, changed or deleted between two revisions of a kelson or etcd
 cluster. TO defaults to the latest revision. With --from, no cluster is contacted, and continuous
 backups also accept times.
-
-Values that may be Kubernetes Secrets are masked in every format, unless you pass --show-secrets.
 
 With --write-out json (-w json), prints one JSON object per line.",
     example: "  kelson diff --prefix /app/ 1200
@@ -40,18 +38,18 @@ async fn run(matches: Matches) -> Result<(), ExitError> {
     if matches.is_given(FROM.name) {
         let states = archive::read(&matches, &keys, move |archive| archive.states([from, to])).await?;
         states.iter().try_for_each(|state| check_end(state.early_end_unix_millis))?;
-        return compare(&keys, states.map(Source::Archive), output, &readable).await;
+        return compare(&keys, states.map(Source::Archive), output, readable.as_ref()).await;
     }
     let client = settings.client(&settings.endpoints).await?;
     let revisions = [live::resolve(&client, &keys, from).await?, live::resolve(&client, &keys, to).await?];
-    compare(&keys, revisions.map(|revision| Source::Cluster(&client, revision)), output, &readable).await
+    compare(&keys, revisions.map(|revision| Source::Cluster(&client, revision)), output, readable.as_ref()).await
 }
 
 async fn compare(
     keys: &Keys,
     [old, new]: [Source<'_>; 2],
     output: Output,
-    readable: &Readable,
+    readable: Option<&Readable>,
 ) -> Result<(), ExitError> {
     let (from, to) = (old.revision(), new.revision());
     let mut differences = Differences::new(keys, old, new);
@@ -63,11 +61,10 @@ async fn compare(
             _ => ("changed", &mut changed),
         };
         *count += 1;
-        let key = difference.key();
-        let side = |record: &Option<Record>| record.as_ref().map(|record| readable.json(record));
+        let (key, old, new) = (difference.key(), difference.old.as_ref(), difference.new.as_ref());
         output.print(
             || format!("{kind:<7} {}{}", output.quote(key), values(&difference, output, readable)),
-            || json!({ "type": kind, "key": base64(key), "old": side(&difference.old), "new": side(&difference.new) }),
+            || json!({ "type": kind, "key": base64(key), "old": old.map(record_json), "new": new.map(record_json) }),
         )?;
     }
     if !differences.has_found_keys() {
@@ -80,11 +77,11 @@ async fn compare(
 }
 
 /// Formats the lines below a key.
-fn values(difference: &Difference, output: Output, readable: &Readable) -> String {
-    let yaml = |record: &Option<Record>| readable.yaml(record.as_ref()?);
+fn values(difference: &Difference, output: Output, readable: Option<&Readable>) -> String {
+    let yaml = |record: &Option<Record>| readable?.yaml(record.as_ref()?);
     // Each side falls back on its own, so that a Secret stays masked beside an unknown value.
     let side = |margin, yaml: Option<String>, record: &Option<Record>| {
-        let text = yaml.or_else(|| record.as_ref().map(|record| readable.quoted(record, output)));
+        let text = yaml.or_else(|| record.as_ref().map(|record| output.value_and_lease(record)));
         text.map(|text| indent(margin, &text)).unwrap_or_default()
     };
     match (yaml(&difference.old), yaml(&difference.new)) {

@@ -31,8 +31,6 @@ list starts with the versions that were current at revision FROM, by default the
 that is not compacted. With --from, no cluster is contacted. Continuous backups also accept times,
 and the readable format shows the time of each change in them.
 
-Values that may be Kubernetes Secrets are masked in every format, unless you pass --show-secrets.
-
 With --write-out json (-w json), prints one JSON object per line.",
     example: "  kelson history /app/config
   kelson history --prefix /registry/deployments/shop/ --readable | less

@@ -7,7 +7,7 @@ use kelson::proto::Record;
 use serde_json::{Value, json};
 
 use super::readable::{Readable, changed_lines, indent};
-use super::{INCOMPLETE, Output, base64};
+use super::{INCOMPLETE, Output, base64, record_json};
 use crate::args::ExitError;
 use crate::common::plural;
 
@@ -47,7 +47,7 @@ pub(super) struct Searched {
 
 pub(super) struct List {
     output: Output,
-    readable: Readable,
+    readable: Option<Readable>,
     is_prefix: bool,
     /// The time of the versions that are added next.
     time: Option<Time>,
@@ -61,7 +61,7 @@ pub(super) struct List {
 }
 
 impl List {
-    pub fn new(output: Output, readable: Readable, is_prefix: bool) -> Self {
+    pub fn new(output: Output, readable: Option<Readable>, is_prefix: bool) -> Self {
         Self {
             output,
             readable,
@@ -103,7 +103,7 @@ impl Versions for List {
 impl List {
     fn text(&mut self, revision: i64, key: &[u8], record: Option<&Record>) -> String {
         // Programs parse the plain list of one key, so it has no column for the time.
-        let time = match self.time.filter(|_| self.is_prefix || self.readable.is_on) {
+        let time = match self.time.filter(|_| self.is_prefix || self.readable.is_some()) {
             Some(Time::At(millis)) => format!("  {}", timestamp::format(millis)),
             Some(Time::Before(millis)) => format!("  before {}", timestamp::format(millis)),
             None => String::new(),
@@ -114,8 +114,8 @@ impl List {
         self.previous_bytes -= before.as_ref().map_or(0, |yaml| key.len() + yaml.len());
         let Some(record) = record else { return format!("{heading}  deleted") };
         let heading = format!("{heading}  version {}", record.version());
-        let Some(yaml) = self.readable.yaml(record) else {
-            return format!("{heading}  {}", self.readable.quoted(record, self.output));
+        let Some(yaml) = self.readable.as_ref().and_then(|readable| readable.yaml(record)) else {
+            return format!("{heading}  {}", self.output.value_and_lease(record));
         };
         let body = before.map_or_else(|| indent("   ", &yaml), |before| changed_lines(&before, &yaml));
         if self.previous_bytes < PREVIOUS_BYTES_MAX {
@@ -127,7 +127,7 @@ impl List {
 
     fn json(&self, revision: i64, key: &[u8], record: Option<&Record>) -> Value {
         let mut line = match record {
-            Some(record) => json!({ "type": "put", "revision": revision, "kv": self.readable.json(record) }),
+            Some(record) => json!({ "type": "put", "revision": revision, "kv": record_json(record) }),
             None => json!({ "type": "delete", "revision": revision }),
         };
         if self.is_prefix {

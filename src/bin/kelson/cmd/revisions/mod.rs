@@ -30,8 +30,9 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use kelson::internal::backup::{self, catalog::RestorePoint};
 use kelson::internal::base::escape;
+use kelson::proto::Record;
 use kelson::proto::etcdserverpb::RangeRequest;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::args::quote::quote;
 use crate::args::{ExitError, Flag, Matches, option, print, print_stderr};
@@ -144,8 +145,27 @@ impl Output {
             false => escape::text(quote(bytes)),
         }
     }
+
+    fn value_and_lease(self, record: &Record) -> String {
+        match record.lease() {
+            0 => self.quote(record.value()),
+            lease => format!("{} (lease {lease:016x})", self.quote(record.value())),
+        }
+    }
 }
 
 fn base64(bytes: &[u8]) -> String {
     BASE64.encode(bytes)
+}
+
+/// Formats a record with the field names and the encoding of `etcdctl get -w json`.
+fn record_json(record: &Record) -> Value {
+    json!({
+        "key": base64(record.key()),
+        "value": base64(record.value()),
+        "create_revision": record.create_revision(),
+        "mod_revision": record.mod_revision(),
+        "version": record.version(),
+        "lease": record.lease(),
+    })
 }
