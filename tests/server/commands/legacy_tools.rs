@@ -84,6 +84,7 @@ async fn backups_of_an_etcd_3_5_script_can_be_restored() {
     fail(root, &format!("etcdutl backup --data-dir {data} --backup-dir copy"), "use etcdctl snapshot save");
     member.stop().await;
     succeed(root, &format!("etcdutl backup --data-dir {data} --backup-dir copy"));
+    succeed(root, &format!("ETCDCTL_API=2 etcdctl backup --data-dir {data} --backup-dir v2-copy"));
     succeed(root, &format!("etcdctl defrag --data-dir {data} && etcdutl check v2store --data-dir {data}"));
 
     let restore = format!(
@@ -95,7 +96,7 @@ async fn backups_of_an_etcd_3_5_script_can_be_restored() {
     // etcd ignores the last two flags once it has data.
     let flags = ["--force-new-cluster", "--proxy=on", "--discovery=http://127.0.0.1:1"].map(String::from);
     let mut member = member.with_flags(&flags);
-    for step in [restore, format!("mv copy {data}")] {
+    for step in [restore, format!("mv copy {data}"), format!("mv v2-copy {data}")] {
         fs::remove_dir_all(&data).unwrap();
         succeed(root, &step);
         member.start(&cluster, "new");

@@ -1,6 +1,10 @@
 //! Commands of etcdutl 3.5 that later releases removed. etcdctl's v2 mode shares `backup`.
 
 use std::fs;
+use std::path::Path;
+
+use kelson::internal::storage::data_dir::DataDir;
+use kelson::internal::storage::fs::RealDisk;
 
 use super::database::is_kelson_dir;
 use crate::args::{Command, ExitError, Flag, Matches, print, print_stderr, switch, text};
@@ -10,7 +14,7 @@ const DATA_DIR: Flag = text("data-dir", "", "The member's data directory").requi
 const WAL_DIR: Flag = text("wal-dir", "", "The member's WAL directory, if it is separate");
 const BACKUP_DIR: Flag = text("backup-dir", "", "The data directory to create").required();
 const BACKUP_WAL_DIR: Flag = text("backup-wal-dir", "", "The WAL directory to create, if it should be separate");
-const WITH_V3: Flag = switch("with-v3", "Include the v3 keys, which are all of kelson's data");
+const WITH_V3: Flag = switch("with-v3", "Fail if the member is running, instead of copying nothing");
 
 /// The `backup` command.
 pub const BACKUP: Command = Command {
@@ -21,7 +25,7 @@ pub const BACKUP: Command = Command {
     ..Command::EMPTY
 };
 
-/// The `backup` command of etcdctl, which omits the v3 keys by default.
+/// The `backup` command of etcdctl, which succeeds on a running member unless it has `--with-v3`.
 pub const V2_BACKUP: Command = Command { flags: &[DATA_DIR, WAL_DIR, BACKUP_DIR, BACKUP_WAL_DIR, WITH_V3], ..BACKUP };
 
 /// The `check` command.
@@ -69,12 +73,12 @@ async fn backup(matches: Matches) -> Result<(), ExitError> {
     if target.is_empty() {
         return Err(ExitError::args("--backup-dir must not be empty"));
     }
-    if !matches.is_on("with-v3") {
-        // Installers run this step before `snapshot save`, and stop if it fails.
+    if !matches.is_on("with-v3") && DataDir::is_in_use(&RealDisk, Path::new(source)) {
+        // kubespray runs this step on a running member before `snapshot save`, and stops if it fails.
         fs::create_dir_all(target).map_err(|error| ExitError::error(format!("cannot create {target}: {error}")))?;
         print_stderr(&format!(
-            "Warning: nothing was copied to {target}, because kelson has no v2 keys; back up its data with etcdctl \
-             snapshot save"
+            "Warning: nothing was copied to {target}, because the member is running and has no v2 keys; back up \
+             its data with etcdctl snapshot save"
         ));
         return Ok(());
     }
