@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use crate::autopilot::{self, MemberStatus};
 use crate::base::escape;
 use crate::raft::Node;
+use crate::state::freeze;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 const EVENTS_MAX: usize = 200;
@@ -39,7 +40,13 @@ struct Event {
 impl EventLog {
     /// Records events until the future is dropped.
     pub async fn run(self: Arc<Self>, node: Arc<Node>) -> ! {
-        let mut previous = Observation { leader: None, alarms: BTreeSet::new(), ..Observation::of(&node) };
+        let mut previous = Observation {
+            leader: None,
+            alarms: BTreeSet::new(),
+            is_frozen: false,
+            is_replica: false,
+            ..Observation::of(&node)
+        };
         self.record(&node, &previous, vec!["This member started".to_owned()]);
         loop {
             let current = Observation::of(&node);
@@ -76,17 +83,23 @@ struct Observation {
     /// The leader's ID and term.
     leader: Option<(u64, u64)>,
     members: BTreeMap<u64, MemberStatus>,
-    /// The member ID and the name of each alarm.
+    /// The member ID and the name of each alarm other than a freeze.
     alarms: BTreeSet<(u64, &'static str)>,
+    is_frozen: bool,
+    is_replica: bool,
 }
 
 impl Observation {
     fn of(node: &Node) -> Self {
         let status = node.status();
+        let (freezes, alarms): (Vec<_>, Vec<_>) =
+            node.store().alarms().into_iter().partition(|alarm| freeze::owner(alarm).is_some());
         Self {
             leader: status.leader.map(|id| (id, status.term)),
             members: autopilot::status(node).members.into_iter().map(|member| (member.id, member)).collect(),
-            alarms: node.store().alarms().iter().map(|alarm| (alarm.member_id, alarm.alarm().as_str_name())).collect(),
+            alarms: alarms.iter().map(|alarm| (alarm.member_id, alarm.alarm().as_str_name())).collect(),
+            is_frozen: !freezes.is_empty(),
+            is_replica: node.store().is_replica(),
         }
     }
 
@@ -127,6 +140,13 @@ impl Observation {
         for (id, alarm) in previous.alarms.difference(&self.alarms) {
             texts.push(format!("Alarm {alarm} was cleared on {}", previous.name(*id)));
         }
+        let migration = [
+            (self.is_frozen && !previous.is_frozen, "A migration froze this cluster; its data is intact"),
+            (self.is_replica && !previous.is_replica, "This cluster became the read-only replica of a migration"),
+            (!self.is_replica && previous.is_replica, "This cluster is no longer a replica"),
+            (!self.is_frozen && previous.is_frozen, "The freeze of a migration was lifted"),
+        ];
+        texts.extend(migration.into_iter().filter(|(has_happened, _)| *has_happened).map(|(_, text)| text.to_owned()));
         texts
     }
 }

@@ -24,13 +24,14 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for a peer's response. The page waits four seconds.
 pub const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Prefixes of the series that the page shows.
-const SERIES: [&str; 9] = [
+const SERIES: [&str; 10] = [
     "process_start_time_seconds",
     "kelson_disk_free_bytes",
     "kelson_disk_capacity_bytes",
     "kelson_build_info",
     "kelson_backup_",
     "kelson_encryption_",
+    "kelson_replica",
     "etcd_debugging_mvcc_compact_revision",
     "etcd_debugging_mvcc_db_compaction_last",
     "kelson_certificate_expiry_",

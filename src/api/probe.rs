@@ -296,6 +296,7 @@ fn refresh_node_gauges(metrics: &Metrics, node: &Node) {
     server.has_leader.set(i64::from(status.leader.is_some()));
     server.is_leader.set(i64::from(node.is_leader()));
     server.is_learner.set(i64::from(status.is_learner));
+    server.is_replica.set(i64::from(store.is_replica()));
     server.proposals_committed.set(saturating_i64(status.committed_index));
     server.proposals_applied.set(saturating_i64(status.applied_index));
     server.proposals_pending.set(saturating_i64(node.proposals_pending() as u64));

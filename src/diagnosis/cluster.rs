@@ -7,7 +7,11 @@ use super::autopilot;
 use super::scrape::Scrape;
 use crate::base::printable::{MESSAGE_CHARS_MAX, NAME_CHARS_MAX, printable};
 use crate::metrics::BucketCounts;
-use crate::proto::etcdserverpb::{Member, StatusResponse};
+use crate::proto::etcdserverpb::{AlarmMember, AlarmType, Member, StatusResponse};
+use crate::state::freeze;
+
+/// The entry of [`Cluster::alarms`] for a freeze, which uses the CORRUPT alarm but is no corruption.
+pub const FROZEN: &str = "FROZEN by a migration";
 
 /// The start of the error with which a waiting member rejects requests.
 pub const WAITING: &str = "waiting to join the cluster";
@@ -97,6 +101,10 @@ impl Cluster {
             .map(|(id, alarm)| {
                 // Some etcd builds separate the two fields with two spaces.
                 let id = id.trim_end();
+                let as_corrupt = AlarmMember { member_id: id.parse().unwrap_or(0), alarm: AlarmType::Corrupt.into() };
+                if alarm.trim() == "CORRUPT" && freeze::owner(&as_corrupt).is_some() {
+                    return FROZEN.to_owned();
+                }
                 let entry = self.members.iter().find(|entry| entry.member.id.to_string() == id);
                 format!("{} on {}", alarm.trim(), entry.map_or_else(|| id.to_owned(), MemberStatus::name))
             })

@@ -93,6 +93,9 @@ pub struct Server {
     pub has_leader: IntGauge,
     pub is_leader: IntGauge,
     pub is_learner: IntGauge,
+    pub is_replica: IntGauge,
+    pub replica_source_revision: IntGauge,
+    pub replica_heard_time: IntGauge,
     pub leader_changes_seen: IntCounter,
     pub leader_timeouts: IntCounter,
     /// Elections that this member started ahead of the election timeout.
@@ -373,6 +376,16 @@ impl Server {
             has_leader: registrar.gauge("etcd_server_has_leader", "1 if this member knows a leader, otherwise 0."),
             is_leader: registrar.gauge("etcd_server_is_leader", "1 if this member is the leader, otherwise 0."),
             is_learner: registrar.gauge("etcd_server_is_learner", "1 if this member is a learner, otherwise 0."),
+            is_replica: registrar
+                .gauge("kelson_replica", "1 if the cluster is the read-only replica of a migration, otherwise 0."),
+            replica_source_revision: registrar.gauge(
+                "kelson_replica_source_revision",
+                "The source's revision, as kelson migrate last reported it to this member.",
+            ),
+            replica_heard_time: registrar.gauge(
+                "kelson_replica_heard_timestamp_seconds",
+                "Unix time of that report; 0 if this member has had none since its start.",
+            ),
             leader_changes_seen: registrar
                 .counter("etcd_server_leader_changes_seen_total", "Leader changes seen by this member."),
             leader_timeouts: registrar.counter(

@@ -9,14 +9,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::cluster::{
-    Cluster, MemberStatus, NO_LEADER_ADVICE, Sample, WRONG_MEMBER, is_etcd, previous_sample, quota_usage,
+    Cluster, FROZEN, MemberStatus, NO_LEADER_ADVICE, Sample, WRONG_MEMBER, is_etcd, previous_sample, quota_usage,
 };
 use super::encryption;
 use crate::base::clock::Clock;
 use crate::base::printable::{MESSAGE_CHARS_MAX, format_millis, plural, printable, shell_quote};
 use crate::config::go_parse::{byte_size, go_duration};
-use crate::proto::etcdserverpb as pb;
-use crate::state::freeze;
 use crate::tls::expiry::Expiry;
 
 /// A problem or suggestion, with advice for the operator.
@@ -80,6 +78,11 @@ const LOW_DISK_BYTES: u64 = 128 << 20;
 const FRAGMENTED_BYTES_MIN: f64 = 100e6;
 /// More uncompacted revisions than this suggest that compaction is not running.
 const HISTORY_REVISIONS_MAX: f64 = 5e6;
+
+/// A replica that lacks more revisions than this is reported as a problem.
+const REPLICA_LAG_REVISIONS_MAX: i64 = 1000;
+/// `kelson migrate` reports to its replica twice a second, and after each batch of a backlog.
+const REPLICA_SILENCE_SECONDS_MAX: i64 = 10;
 
 /// Collects the findings of all rules.
 #[derive(Default)]
@@ -154,6 +157,7 @@ fn diagnose(cluster: &Cluster, previous: &[Cluster], reports: &BTreeMap<String, 
     let is_quorum_lost = check_availability(cluster, &mut findings);
     check_repairs(cluster, is_quorum_lost, &mut findings);
     check_alarms(cluster, reports, &mut findings);
+    check_replica(cluster, &mut findings);
     check_versions(cluster, &mut findings);
     check_clock_skew(cluster, &mut findings);
     check_leader_changes(cluster, &mut findings);
@@ -318,11 +322,9 @@ fn check_repairs(cluster: &Cluster, is_quorum_lost: bool, findings: &mut Finding
 
 fn check_alarms(cluster: &Cluster, reports: &BTreeMap<String, MemberReport>, findings: &mut Findings) {
     for alarm in cluster.alarms() {
-        let member_id = alarm.strip_prefix("CORRUPT on ").and_then(|id| id.parse().ok()).unwrap_or(0);
-        let as_corrupt = pb::AlarmMember { member_id, alarm: pb::AlarmType::Corrupt.into() };
         let advice = match alarm.starts_with("CORRUPT") {
-            true if freeze::owner(&as_corrupt).is_some() => {
-                "A migration has frozen this cluster; its data is intact. Clients belong on the migration's other \
+            _ if alarm == FROZEN => {
+                "The cluster rejects writes, and its data is intact. Clients belong on the migration's other \
                  cluster. If that one has taken no writes, go back with: kelson migrate --from URLS --unfreeze"
             }
             true => {
@@ -336,6 +338,38 @@ fn check_alarms(cluster: &Cluster, reports: &BTreeMap<String, MemberReport>, fin
             }
         };
         findings.problem(format!("alarm {alarm}"), advice);
+    }
+}
+
+/// Reports replica mode with its lag. Only the member that `kelson migrate` uses knows the source's
+/// revision, so the newest report counts.
+fn check_replica(cluster: &Cluster, findings: &mut Findings) {
+    const SUMMARY: &str = "this cluster is a read-only replica";
+    const STALLED_ADVICE: &str = "It rejects writes, and its reads may be stale. Check that kelson migrate is running \
+        and reaches the source. If the source is lost: kelson migrate --to URLS --finish --without-source";
+    let heard_at = |sample: &Sample| sample.metric("kelson_replica_heard_timestamp_seconds") as i64;
+    let replicas = cluster.samples().filter(|sample| sample.metric("kelson_replica") > 0.0);
+    let Some(sample) = replicas.max_by_key(|sample| heard_at(sample)) else { return };
+    if heard_at(sample) == 0 {
+        let summary = format!("{SUMMARY}, and it is unknown how far behind: no kelson migrate has reported to it");
+        return findings.problem(summary, STALLED_ADVICE);
+    }
+    let revision = sample.metric("etcd_debugging_mvcc_current_revision") as i64;
+    let lag = (sample.metric("kelson_replica_source_revision") as i64).saturating_sub(revision).max(0);
+    let behind = format!("{} behind its source", plural(lag.unsigned_abs(), "revision"));
+    let now = Clock::system().unix_time().as_secs().cast_signed();
+    let silence_seconds = now.saturating_add(sample.clock_offset_seconds.unwrap_or(0)).saturating_sub(heard_at(sample));
+    if silence_seconds > REPLICA_SILENCE_SECONDS_MAX {
+        let silence = go_duration(Duration::from_secs(silence_seconds.unsigned_abs()));
+        findings
+            .problem(format!("{SUMMARY}, at least {behind}, and has not heard of it for {silence}"), STALLED_ADVICE);
+    } else if lag > REPLICA_LAG_REVISIONS_MAX {
+        findings.problem(
+            format!("{SUMMARY}, {behind}"),
+            "It rejects writes, and its reads are stale. If the lag keeps growing, check the log of kelson migrate",
+        );
+    } else {
+        findings.hint(format!("{SUMMARY}, {behind}"), "It rejects writes until a switch or kelson migrate --finish");
     }
 }
 

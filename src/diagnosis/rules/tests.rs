@@ -302,3 +302,30 @@ fn mostly_full_disk_is_a_problem_only_if_the_quota_may_not_fit() {
         assert!(summaries.contains(&format!("{mark}m1: the disk of /d has 19 GB of 271 GB left")), "{summaries:?}");
     }
 }
+
+#[test]
+fn a_replica_is_reported_with_its_lag() {
+    let now = Clock::system().unix_time().as_secs();
+    for (heard_at, source_revision, expected) in [
+        (0, 0, "! this cluster is a read-only replica, and it is unknown how far behind"),
+        (now + 3600, 12, "this cluster is a read-only replica, 2 revisions behind"),
+        (now + 3600, 5616, "! this cluster is a read-only replica, 5606 revisions behind"),
+        (now - 3600, 12, "! this cluster is a read-only replica, at least 2 revisions behind"),
+    ] {
+        let actual = summaries(|members| {
+            let metrics = format!(
+                "kelson_replica 1\netcd_debugging_mvcc_current_revision 10\n\
+                 kelson_replica_heard_timestamp_seconds {heard_at}\nkelson_replica_source_revision {source_revision}"
+            );
+            members[1] = member(2, &metrics);
+            members[2] = member(3, "kelson_replica 1");
+        });
+        assert!(actual.len() == 1 && actual[0].starts_with(expected), "{actual:?}");
+    }
+}
+
+#[test]
+fn a_freeze_is_not_called_corruption() {
+    let error = format!("memberID:{} alarm:CORRUPT", crate::state::freeze::alarm(7).member_id);
+    assert_eq!(summaries(|members| status(&mut members[0]).errors = vec![error]), ["! alarm FROZEN by a migration"]);
+}

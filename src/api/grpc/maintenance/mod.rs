@@ -32,6 +32,12 @@ pub use snapshot::{ChunkStream, SnapshotExport, SnapshotExporter, SnapshotSource
 /// the new revision. etcd and builds without promotion reject the action as unknown.
 pub const PROMOTE_REPLICA: i32 = 100;
 
+/// Metadata key of a Status request in which `kelson migrate` tells a replica its source's revision.
+pub const SOURCE_REVISION: &str = "kelson-source-revision";
+/// Metadata key of a Status response to `kelson migrate`. It is present if the member encrypts its
+/// data at rest.
+pub const ENCRYPTED: &str = "kelson-encrypted";
+
 /// Metadata key sent by a client that will store the snapshot unencrypted without the user having
 /// asked for that. A member with encryption at rest rejects the request before it starts a
 /// snapshot. etcd ignores the key.
@@ -352,6 +358,16 @@ service_impl!(
             if credentials.is_replicator() {
                 let mode = if self.node.store().is_replica() { "true" } else { "false" };
                 response.metadata_mut().insert(REPLICA, MetadataValue::from_static(mode));
+                if self.node.storage().is_encrypted() {
+                    response.metadata_mut().insert(ENCRYPTED, MetadataValue::from_static("true"));
+                }
+            }
+            let reported = request.metadata().get(SOURCE_REVISION).and_then(|text| text.to_str().ok()?.parse().ok());
+            if let Some(revision) = reported {
+                self.access.require_root(&credentials).await?;
+                let meter = self.node.meter();
+                meter.metrics.server.replica_source_revision.set(revision);
+                meter.metrics.server.replica_heard_time.set(meter.clock.unix_time().as_secs().cast_signed());
             }
             Ok(response)
         }

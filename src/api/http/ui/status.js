@@ -9,6 +9,9 @@ const SAMPLES_MAX = 360;
 /** A member that is asked may be the one that hangs. */
 const FIRST_PATIENCE = 1500;
 const NO_LEADER = 'running, no leader';
+const FROZEN = 'frozen by a migration';
+/** An older report of a replica's lag is shown with its age. */
+const REPLICA_SILENCE_SECONDS = 10;
 const EXPIRY_NOTICE_SECONDS = 30 * 86400;
 
 /** What the parts of the page found out last. */
@@ -59,10 +62,37 @@ function findLeader(members) {
   return leaderOf(statuses.toSorted((a, b) => Number(b.raftTerm ?? 0) - Number(a.raftTerm ?? 0))[0]);
 }
 
+/** A migration freezes a cluster with a CORRUPT alarm whose member ID starts with "kels". */
+function isFreeze(error) {
+  const id = /^memberID:(\d+)\s+alarm:CORRUPT/.exec(error.trim())?.[1];
+  return id !== undefined && BigInt(id) >> 32n === 0x6b656c73n;
+}
+
+const statusErrors = () => [...new Set(known.members.flatMap(({ status }) => status?.errors ?? []))];
+
+/** Replaces the texts in which a freeze passes for corruption. */
+function withFreezeNamed(text) {
+  if (isFreeze(text)) return FROZEN;
+  const isCorrupt = activeAlarms().some(([alarm]) => alarm === 'CORRUPT');
+  return !isCorrupt && statusErrors().some(isFreeze) ? text.replace(/^.*CORRUPT.*$/m, FROZEN) : text;
+}
+
+/** The restriction that a migration has put on the cluster, or an empty text. */
+function migrationState() {
+  if (statusErrors().some(isFreeze)) return `, ${FROZEN}`;
+  const heardAt = (member) => metricOf(member, 'kelson_replica_heard_timestamp_seconds');
+  const [replica] = known.members.filter((member) => member.status?.header && metricOf(member, 'kelson_replica')).toSorted((a, b) => heardAt(b) - heardAt(a));
+  if (!replica) return '';
+  if (!heardAt(replica)) return ', read-only replica, lag unknown';
+  const lag = Math.max(0, metricOf(replica, 'kelson_replica_source_revision') - Number(replica.status.header.revision ?? 0));
+  const silence = Date.now() / 1000 - heardAt(replica);
+  return `, read-only replica, ${lag.toLocaleString('en')} ${lag === 1 ? 'revision' : 'revisions'} behind${silence > REPLICA_SILENCE_SECONDS ? ` ${age(silence)} ago` : ''}`;
+}
+
 /** Active alarms as [alarm, member name]. They come from Status, because the Alarm call needs a quorum. */
 function activeAlarms() {
-  const errors = new Set(known.members.flatMap(({ status }) => status?.errors ?? []));
-  return [...errors].map((error) => /^(?:memberID:(\d+)\s+)?alarm:(\w+)/.exec(error.trim())).filter(Boolean)
+  const errors = statusErrors().filter((error) => !isFreeze(error));
+  return errors.map((error) => /^(?:memberID:(\d+)\s+)?alarm:(\w+)/.exec(error.trim())).filter(Boolean)
     .map(([, id = '0', alarm]) => [alarm, known.members.find(({ ID }) => ID === id)?.name ?? id]);
 }
 
@@ -99,7 +129,7 @@ export async function lookAtMembers() {
   const well = known.members.filter(({ trouble }) => !trouble).length;
   const all = known.members.length;
   const alarms = [...new Set(activeAlarms().map(([alarm]) => `, alarm ${alarm}`))].join('');
-  tellState(known.leader ? `${well} of ${all} ${all === 1 ? 'member' : 'members'} healthy${alarms}` : 'no leader: writes are unavailable', !known.leader || well < all || alarms);
+  tellState(known.leader ? `${well} of ${all} ${all === 1 ? 'member' : 'members'} healthy${alarms}${migrationState()}` : 'no leader: writes are unavailable', !known.leader || well < all || alarms);
 }
 
 function tellState(text, isBad) {
@@ -319,7 +349,7 @@ function showMembers() {
     card.role.hidden = !card.role.textContent;
     card.where.textContent = (member.clientURLs ?? []).join(' ');
     card.facts.textContent = facts.join(' · ');
-    card.reason.textContent = [...(trouble ? [trouble] : status?.errors ?? []), ...warnings].join('\n');
+    card.reason.textContent = [...(trouble ? [trouble] : status?.errors ?? []), ...warnings].map(withFreezeNamed).join('\n');
     const buttons = buttonsFor(member.name);
     const offered = buttons.map(({ textContent }) => textContent).join();
     if (offered !== card.offered) card.buttons.replaceChildren(...buttons);
