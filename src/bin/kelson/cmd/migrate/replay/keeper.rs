@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::future::{try_join, try_join_all};
 use futures_util::stream;
 use kelson::internal::base::clock::Clock;
 use kelson::internal::base::task::{self, Task};
@@ -12,7 +13,7 @@ use kelson::proto::etcdserverpb as pb;
 
 use crate::args::print_stderr;
 use crate::cmd::migrate::cluster::Cluster;
-use crate::cmd::migrate::connection::{Connection, within};
+use crate::cmd::migrate::connection::{Connection, LEASE_CALLS_MAX, within};
 use crate::cmd::migrate::error::{Error, Result};
 use crate::cmd::migrate::follower::{REPORT_INTERVAL, Schedule};
 
@@ -24,6 +25,8 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 const TTL_DIVISOR: u32 = 10;
 /// Time after which the keeper gives up on a silent member and tries the others.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Fewer renewals are not worth a stream of their own.
+const STREAM_LEASES_MIN: usize = 16;
 
 /// Renews all leases of a cluster until it is dropped.
 pub struct Keeper {
@@ -39,7 +42,7 @@ impl Keeper {
 
 async fn run(cluster: Cluster) -> ! {
     let mut warnings = Schedule::every(REPORT_INTERVAL);
-    // A single failure is normal: a lockout invalidates the connection.
+    // A single failure is normal: a lockout or an election ends the connection.
     let mut has_failed = false;
     loop {
         let Err(error) = renew_when_due(&cluster, &mut has_failed).await;
@@ -52,13 +55,19 @@ async fn run(cluster: Cluster) -> ! {
 
 async fn renew_when_due(cluster: &Cluster, has_failed: &mut bool) -> Result<!> {
     let member = cluster.connect().await?;
+    let term = member.status().await?.response.raft_term;
     let clock = Clock::system();
     let mut due_at = BTreeMap::new();
     loop {
         let now = clock.now();
         // A long list of leases takes time, so a small read shows if the member is silent.
-        let probe = tokio::time::timeout(RESPONSE_TIMEOUT, member.revision()).await;
-        probe.map_err(|_| Error::Unavailable(format!("{} is not responding", member.endpoint())))??;
+        let probe = tokio::time::timeout(RESPONSE_TIMEOUT, try_join(member.revision(), member.status())).await;
+        let (_, status) =
+            probe.map_err(|_| Error::Unavailable(format!("{} is not responding", member.endpoint())))??;
+        // The next connection prefers the new leader.
+        if status.response.raft_term != term {
+            return Err(Error::Unavailable(format!("{cluster} has had an election")));
+        }
         let ids = member.leases().await?;
         due_at.retain(|id, due| *due > now && ids.contains(id));
         let due = ids.into_iter().filter(|id| !due_at.contains_key(id)).collect();
@@ -76,13 +85,17 @@ pub async fn renew_all(member: &Connection) -> Result<()> {
     renew(member, member.leases().await?.into_iter().collect()).await.map(drop)
 }
 
+/// etcd serves the renewals of a stream one by one, and a follower calls the leader for each. Several
+/// streams keep a round short if the leader is unreachable from here, or changes during the round.
 async fn renew(member: &Connection, ids: Vec<i64>) -> Result<Vec<pb::LeaseKeepAliveResponse>> {
+    let chunks = ids.chunks(ids.len().div_ceil(LEASE_CALLS_MAX).max(STREAM_LEASES_MIN));
+    Ok(try_join_all(chunks.map(|ids| renew_on_one_stream(member, ids))).await?.concat())
+}
+
+async fn renew_on_one_stream(member: &Connection, ids: &[i64]) -> Result<Vec<pb::LeaseKeepAliveResponse>> {
     let count = ids.len();
     let mut renewed = Vec::with_capacity(count);
-    if count == 0 {
-        return Ok(renewed);
-    }
-    let requests: Vec<_> = ids.into_iter().map(|id| pb::LeaseKeepAliveRequest { id }).collect();
+    let requests: Vec<_> = ids.iter().map(|&id| pb::LeaseKeepAliveRequest { id }).collect();
     let opened =
         within(RESPONSE_TIMEOUT, member.lease().lease_keep_alive(member.request(stream::iter(requests)))).await;
     let mut responses = opened.map_err(|status| member.failure(&status))?.into_inner();
