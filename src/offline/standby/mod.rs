@@ -144,6 +144,11 @@ impl Standby {
         encrypted::wrap(self.dir.disk().clone(), self.dir.cipher())
     }
 
+    /// Returns true if the data that is written to the directory is encrypted.
+    pub fn is_encrypted(&self) -> bool {
+        self.dir.cipher().is_some_and(|cipher| cipher.current().is_some())
+    }
+
     /// Replaces all data with the snapshot of cluster `source`, then deletes the snapshot file.
     /// Blocks.
     ///

@@ -186,8 +186,8 @@ async fn verify_reports_different_hashes_and_rejected_requests() {
     let root = tempfile::tempdir().unwrap();
     let members = [start(root.path(), "a", "a", &[]).await, start(root.path(), "b", "b", &[]).await];
     let (first, second) = (&members[0].client_url, &members[1].client_url);
-    assert_eq!(json(&format!("verify --endpoints {first},{first}"), 0)["ok"], true);
-    assert!(run(&format!("verify --endpoints {first},{first}")).2.contains("compared with itself"));
+    let (code, _, error) = run(&format!("verify --endpoints {first},{first}"));
+    assert!(code == 1 && error.contains("compared with itself"), "{error}");
     let verify = format!("verify --endpoints {first},{second}");
     assert!(!run(&verify).2.contains("warning"));
     let report = json(&verify, 1);
@@ -212,6 +212,7 @@ async fn verify_reports_different_hashes_and_rejected_requests() {
         command.env_clear().env("ETCDCTL_DIAL_TIMEOUT", "1m");
         command.envs([("ETCDCTL_USER", user), ("ETCDCTL_PASSWORD", password)]);
         let output = command.args(["verify", "--endpoints", &format!("{first},{first}")]).args(flags).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
+        // Only a client that has read the hashes gets this far.
+        assert!(String::from_utf8_lossy(&output.stderr).contains("compared with itself"), "{output:?}");
     }
 }

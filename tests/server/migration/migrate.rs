@@ -404,6 +404,7 @@ async fn follow(program: &Path) {
     drop(follower);
     let printed = stdout_of(KELSON, &[&["migrate"][..], &args, &["--finish"]].concat());
     assert!(printed.contains(&format!("revision {last} ")), "{printed}");
+    stdout_of(KELSON, &["migrate", "--from", &source.client_url, "--unfreeze"]);
 
     let before = client.read_state().await;
     assert_eq!(before.leases.iter().map(|lease| lease.0).collect::<Vec<_>>(), [99, 101, 102, LEASE]);
@@ -646,10 +647,32 @@ async fn migration_preserves_users_and_auth_state() {
         let refused = member.connect().await.all_at(0).await.unwrap_err();
         assert!(refused.message().contains("user name is empty"), "{is_old}: {refused}");
 
-        // A fence left by an interrupted run stays in place, and its user is not migrated.
+        // Authentication with root as the only user is not mistaken for a lockout.
         assert!(finish(&early, &["--fence"]).contains("--unfreeze"));
         let member = Member::on_data_dir(KELSON, &early).started().await;
-        assert_eq!(member.connect().await.all_at(0).await.unwrap().count, 1);
+        assert!(member.connect().await.all_at(0).await.is_err());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn password_changed_on_etcd_3_4_reaches_the_directory() {
+    let scratch = Scratch::new();
+    let new = scratch.path("new");
+    let source = Member::on_data_dir(KELSON, scratch.path("old")).with_flags(&["--bcrypt-cost=4"]).started().await;
+    let ctl = |member: &Member, line: &str| {
+        let words = ["ctl", "--endpoints", &member.client_url].into_iter().chain(line.split(' '));
+        stdout_of(KELSON, &words.collect::<Vec<_>>())
+    };
+    let old = Etcd34Proxy::start(&source).await;
+    let args = ["--from", &old.url, "--data-dir", &new];
+    ctl(&source, "user add root:old");
+    drop(Migration::start(&args));
+    ctl(&source, "user delete root");
+    ctl(&source, "user add root:new");
+    stdout_of(KELSON, &[&["migrate", "--finish"][..], &args].concat());
+    let member = Member::on_data_dir(KELSON, &new).started().await;
+    for line in ["user grant-role root root", "auth enable", "--user root:new get /a"] {
+        ctl(&member, line);
     }
 }
 
@@ -766,6 +789,7 @@ async fn run_standby(program: &Path) {
     drop(standby);
     copy_dir(&new, &planned);
     stdout_of(KELSON, &["migrate", "--from", &at, "--data-dir", &planned, "--finish"]);
+    stdout_of(KELSON, &["migrate", "--from", &at, "--unfreeze"]);
     let before = source.connect().await.read_state().await;
     let member = Member::on_data_dir(KELSON, &planned).started().await;
     assert_eq!(member.connect().await.read_state().await, before);
@@ -878,9 +902,10 @@ async fn verify_reports_corrupt_files_and_diverged_members() {
     );
     let mut other = Member::on_data_dir(KELSON, &second).started().await;
     let both = format!("{},{}", member.client_url, other.client_url);
-    let compare = ["verify", "--endpoints", &both];
-    let report = stdout_of(KELSON, &compare);
-    assert!(report.ends_with("all hashes match\n") && report.contains("separate clusters"), "{report}");
+    let compare = ["verify", "--endpoints", &both, "--allow-other-cluster"];
+    let output = run(KELSON, &compare[..3]);
+    assert!(!output.status.success() && String::from_utf8(output.stdout).unwrap().contains("separate clusters"));
+    assert!(stdout_of(KELSON, &compare).ends_with("all hashes match\n"));
     client.put("/more/three", b"3", 0).await;
     other.connect().await.put("/more/three", b"4", 0).await;
     let output = run(KELSON, &compare);
@@ -1052,6 +1077,7 @@ async fn migration_to_etcd_preserves_revisions() {
         (source.connect().await.all_at(0).await.unwrap(), target.connect().await.all_at(0).await.unwrap());
     assert_eq!((here.kvs, last), (there.kvs, there.header.unwrap().revision));
 
+    stdout_of(KELSON, &["migrate", "--from", &ours_at, "--unfreeze"]);
     target.connect().await.put("/mine", b"", 0).await;
     let refused = stderr_of_failure(&[&["migrate"][..], &args].concat());
     assert!(refused.contains("allow no other writes"), "{refused}");

@@ -317,7 +317,7 @@ async fn assert_data_files_are_needed(release: &str, name: &str, flags: &[&str])
 /// Only the manifest records the mode. The WAL ends with writes of the replicator, which a member
 /// outside replica mode would reject.
 #[tokio::test]
-async fn a_replica_with_a_purged_wal_serves_its_data_and_rejects_writes_until_it_is_unfrozen() {
+async fn a_replica_with_a_purged_wal_serves_its_data_and_rejects_writes_until_it_is_promoted() {
     for release in SINCE_C7D26340 {
         let fixture = Fixture::unpack(release, "purged-replica");
         let recorded = fixture.read(RESPONSES);
@@ -330,7 +330,7 @@ async fn a_replica_with_a_purged_wal_serves_its_data_and_rejects_writes_until_it
         let output = fixture.command().args(&put).output().unwrap();
         assert!(String::from_utf8_lossy(&output.stderr).contains("read-only replica"), "{output:?}");
 
-        fixture.run(&[&["migrate", "--unfreeze", "--from", url][..], &CLIENT_FLAGS].concat());
+        fixture.run(&[&["migrate", "--finish", "--without-source", "--to", url][..], &CLIENT_FLAGS].concat());
         let written: Value = serde_json::from_str(&fixture.run(&put)).unwrap();
         assert!(written["header"]["revision"].as_i64().unwrap() > 1_000_000_000, "{written}");
         assert_eq!(quarantined(fixture.0.path()), Vec::<PathBuf>::new());

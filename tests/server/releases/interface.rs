@@ -95,7 +95,7 @@ impl Servers {
         let standby = &urls["standby"];
         servers.spawn(
             directory,
-            &format!("migrate --from={client} --standby --data-dir=standby --listen-metrics-urls={standby}"),
+            &format!("migrate --from={client} --standby --data-dir=standby --in-clear --listen-metrics-urls={standby}"),
         );
         await_route(standby, "/metrics").await;
         let dev = servers.spawn(directory, "dev --enable-ui").stdout.as_mut().unwrap();

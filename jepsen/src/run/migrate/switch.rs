@@ -14,6 +14,8 @@ use crate::target::ServerFailed;
 pub const KILL_SWITCH: &str = "kill-switch";
 /// Lets a switch succeed on a busy host.
 const HOLD_TIMEOUT: &str = "--hold-timeout=5s";
+/// The harness itself probes both sides directly during a switch.
+const DIRECT_CLIENTS: &str = "--allow-direct-clients";
 /// A switch may go back or find the copy not ready, so it is tried this many times.
 const ATTEMPTS_MAX: usize = 20;
 /// Upper bound of the delay between two attempts.
@@ -67,8 +69,15 @@ fn state_dir_flag(fixture: &Fixture) -> String {
     format!("--state-dir={}", fixture.temporary("state").display())
 }
 
-fn switch_arguments(fixture: &Fixture, side: usize) -> [String; 4] {
-    ["migrate".into(), state_dir_flag(fixture), format!("--switch-to={}", SIDE_NAMES[side]), HOLD_TIMEOUT.into()]
+fn switch_arguments(fixture: &Fixture, side: usize) -> Vec<String> {
+    let mut arguments = vec![
+        "migrate".into(),
+        state_dir_flag(fixture),
+        format!("--switch-to={}", SIDE_NAMES[side]),
+        HOLD_TIMEOUT.into(),
+    ];
+    arguments.extend(fixture.kelson.has_flag(&["migrate"], DIRECT_CLIENTS).then(|| DIRECT_CLIENTS.to_owned()));
+    arguments
 }
 
 async fn switch(fixture: &mut Fixture, side: usize) -> anyhow::Result<()> {

@@ -177,7 +177,7 @@ impl Source {
     }
 
     /// Like [`Source::for_endpoints`], for several lists. It prompts for a password only once.
-    pub fn connector(matches: &Matches) -> Result<impl Fn(&str) -> Result<Vec<Self>, String>, String> {
+    pub fn connector(matches: &Matches) -> Result<impl Fn(&str) -> Result<Vec<Self>, String> + use<>, String> {
         let options = ConnectOptions::new(matches, || prompt_for_password(io::stderr(), "Password: "))?;
         let timeout = duration(matches, "command-timeout")?;
         Ok(move |endpoints: &str| {

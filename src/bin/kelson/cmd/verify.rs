@@ -1,19 +1,19 @@
 //! `kelson verify`: checks the integrity of a stopped member's data directory, or compares the
 //! hashes of running members.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
 use kelson::internal::offline::verify::{Finding, verify};
 use kelson::proto::etcdserverpb as pb;
-use pb::cluster_client::ClusterClient;
 use pb::maintenance_client::MaintenanceClient;
 use serde_json::{Value, json};
 use tonic::Code;
 
-use crate::args::{Command, CommandError, Flag, Matches, option};
+use crate::args::{Command, CommandError, Flag, Matches, option, switch};
 use crate::client::session::{self, Session, Source};
+use crate::cmd::migrate::cluster::is_same_cluster;
 use crate::common::{KEY_FILE, KMS, WRITE_OUT, encryption, is_json, json_line};
 
 /// The `verify` command.
@@ -28,13 +28,15 @@ in $TMPDIR.
 The TLS and authentication flags are those of etcdctl, and default to its environment variables.",
     example: "  kelson verify /var/lib/kelson
   kelson verify --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379",
-    flags: &[ENDPOINTS, WAL_DIR, WRITE_OUT, KEY_FILE, KMS],
+    flags: &[ENDPOINTS, OTHER_CLUSTER, WAL_DIR, WRITE_OUT, KEY_FILE, KMS],
     persistent_flags: session::FLAGS_WITHOUT_ENDPOINTS,
     run_blocking: Some(run),
     ..Command::EMPTY
 };
 
 const ENDPOINTS: Flag = option("endpoints", "URLS", "Client URLs of the members to compare.");
+const OTHER_CLUSTER: Flag =
+    switch("allow-other-cluster", "Accept endpoints of separate clusters, such as an original and its copy.");
 const WAL_DIR: Flag = option("wal-dir", "DIR", "WAL directory, if it is outside the data directory.");
 
 /// Members under write load are rarely in step, so the comparison is retried.
@@ -98,6 +100,7 @@ fn verify_members(matches: &Matches, endpoints: &str) -> Result<Report, CommandE
     if sources.len() < 2 {
         return Err(CommandError::usage("--endpoints must list at least two members to compare"));
     }
+    let allows_other_cluster = matches.try_is_on(OTHER_CLUSTER.name).map_err(CommandError::Usage)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| format!("cannot start the runtime: {error}"))?;
     let (revision, hashes) = runtime.block_on(fetch_hashes(&sources))?;
@@ -106,21 +109,16 @@ fn verify_members(matches: &Matches, endpoints: &str) -> Result<Report, CommandE
         text += &format!("{endpoint}: hash {hash} at revision {revision}, compacted at {compact_revision}\n");
         members.push(json!({ "endpoint": endpoint, "hash": hash, "compact_revision": compact_revision }));
     }
-    // Only a warning, because a restored copy can have the IDs of its original.
-    let ids = |response: &pb::HashKvResponse| response.header.map(|header| (header.cluster_id, header.member_id));
-    if hashes.iter().map(ids).collect::<BTreeSet<_>>().len() < hashes.len() {
-        eprintln!("warning: some endpoints have the same member ID, so a member may have been compared with itself");
-    }
-    let clusters = hashes.iter().zip(&sources).filter_map(|(hash, source)| Some((hash.header?.cluster_id, source)));
-    let clusters: BTreeMap<_, _> = clusters.collect();
-    let cluster_ids: Vec<_> = clusters.keys().map(|id| format!("{id:x}")).collect();
-    let is_split = runtime.block_on(is_split(&Vec::from_iter(clusters.into_values())))?;
-    if cluster_ids.len() > 1 {
+    let has_copy = runtime.block_on(check_repeated_ids(&sources, &hashes))?;
+    let cluster_ids: BTreeSet<_> =
+        hashes.iter().filter_map(|hash| Some(format!("{:x}", hash.header?.cluster_id))).collect();
+    let is_split = (has_copy || cluster_ids.len() > 1) && !allows_other_cluster;
+    if is_split {
         text += &format!(
-            "{}: the endpoints belong to separate clusters, with the cluster IDs {}. If they should be one \
-             cluster, restore each member with the same --initial-cluster\n",
-            if is_split { "DIFFERENT" } else { "warning" },
-            cluster_ids.join(", ")
+            "DIFFERENT: the endpoints belong to separate clusters, with the cluster IDs {}. If they should be one \
+             cluster, restore each member with the same --initial-cluster. To compare a cluster with its copy, add \
+             --allow-other-cluster\n",
+            Vec::from_iter(cluster_ids.clone()).join(", ")
         );
     }
     let hashes_match = hashes.iter().all(|response| response.hash == hashes[0].hash);
@@ -134,22 +132,23 @@ fn verify_members(matches: &Matches, endpoints: &str) -> Result<Report, CommandE
     Ok(Report { is_ok, text, json })
 }
 
-/// Returns true if `clusters`, which has one endpoint of each, are more than an original and its copy.
-async fn is_split(clusters: &[&Source]) -> Result<bool, String> {
-    let [one, other] = clusters else { return Ok(clusters.len() > 2) };
-    let one = fetch_peer_urls(one).await?;
-    let other = fetch_peer_urls(other).await?;
-    // One cluster counts on a member that serves the other. Equal lists arise from default URLs.
-    Ok(one != other && !one.is_disjoint(&other))
-}
-
-/// Returns the peer URLs of all members of an endpoint's cluster.
-async fn fetch_peer_urls(source: &Source) -> Result<BTreeSet<String>, String> {
-    let session = source.log_in().await?;
-    let request = session.request(pb::MemberListRequest::default());
-    let list = ClusterClient::new(session.channel.clone()).member_list(request).await;
-    let members = list.map_err(|status| source.describe_error(&status))?.into_inner().members;
-    Ok(members.into_iter().flat_map(|member| member.peer_ur_ls).collect())
+/// Fails if two endpoints lead to one member. Returns true if two members have the same IDs, as a
+/// restored copy and its original can.
+async fn check_repeated_ids(sources: &[Source], hashes: &[pb::HashKvResponse]) -> Result<bool, String> {
+    let ids = |index: usize| hashes[index].header.map(|header| (header.cluster_id, header.member_id));
+    let mut has_copy = false;
+    for (index, source) in sources.iter().enumerate() {
+        let Some(earlier) = (0..index).find(|&earlier| ids(earlier) == ids(index)) else { continue };
+        if is_same_cluster(&sources[earlier], source).await? {
+            return Err(format!(
+                "{} and {} lead to the same member, which would be compared with itself: list each member once, by \
+                 its own address",
+                sources[earlier].endpoint, source.endpoint
+            ));
+        }
+        has_copy = true;
+    }
+    Ok(has_copy)
 }
 
 /// Returns a common revision and each member's hash at it, all with the same compaction revision.

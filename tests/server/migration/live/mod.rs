@@ -2,6 +2,7 @@
 //!
 //! The source is kelson, and also etcd if it is installed; see `test_support::etcd`.
 
+mod refusals;
 mod switch;
 mod trial;
 

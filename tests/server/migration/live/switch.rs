@@ -11,11 +11,15 @@ use pb::auth_client::AuthClient;
 use pb::watch_client::WatchClient;
 use serde_json::json;
 use test_support::authority::Authority;
+use test_support::command::run;
 use tonic::transport::Endpoint;
 use tonic::{Code, Streaming};
 
 use super::*;
 use crate::helpers::processes::stderr_of_failure;
+
+/// Skips the ten seconds in which a switch looks for direct clients.
+const AT_ONCE: &str = "--allow-direct-clients";
 
 /// Two clusters, and the addresses of a migration that serves their clients.
 struct Setup {
@@ -54,7 +58,17 @@ impl Setup {
     }
 
     fn switch_to(&self, side: &str) -> String {
-        stdout_of(KELSON, &["migrate", "--state-dir", &self.state_dir, "--switch-to", side, "--hold-timeout=1m"])
+        stdout_of(KELSON, &[&self.order(side)[..], &[AT_ONCE]].concat())
+    }
+
+    fn order<'a>(&'a self, side: &'a str) -> [&'a str; 6] {
+        ["migrate", "--state-dir", &self.state_dir, "--switch-to", side, "--hold-timeout=1m"]
+    }
+
+    /// Returns true if `--status` calls a switch safe, and its report.
+    fn status(&self) -> (bool, String) {
+        let output = run(KELSON, &["migrate", "--state-dir", &self.state_dir, "--status"]);
+        (output.status.success(), String::from_utf8(output.stdout).unwrap())
     }
 
     /// Returns the sides that take a write from a client that bypasses the proxy.
@@ -145,7 +159,8 @@ async fn switch_there_and_back_fails_no_call_and_loses_no_event() {
         let writers = [(); 3].map(|()| tokio::spawn(write_counter(another(), is_done.clone())));
 
         for side in ["target", "source", "target"] {
-            let summary = setup.switch_to(side);
+            // No forwarded call may be taken for a direct one.
+            let summary = stdout_of(KELSON, &setup.order(side));
             assert!(summary.starts_with("Switched") && summary.contains("follows, as the way back"), "{summary}");
             assert_eq!(setup.writable_sides().await, [side]);
         }
@@ -164,6 +179,58 @@ async fn switch_there_and_back_fails_no_call_and_loses_no_event() {
         assert_eq!(waiter.await.unwrap(), "/lock/2");
         migration.wait_until_verified(client.put("/last", b"", 0).await).await;
     }
+}
+
+/// Opens a keep-alive stream, renews `id` once and leaves the stream idle.
+async fn keep_alive(client: &StoreClient, id: i64) -> Streaming<pb::LeaseKeepAliveResponse> {
+    let requests = stream::iter([pb::LeaseKeepAliveRequest { id }]).chain(stream::pending());
+    client.lease().lease_keep_alive(requests).await.unwrap().into_inner()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn switch_in_either_direction_is_refused_while_a_client_bypasses_the_proxy() {
+    for program in source_programs() {
+        let setup = Setup::new(&program, &[]).await;
+        let (_migration, client) = setup.serve().await;
+        grant(&client, 7, 900).await;
+        for (to, old) in [("target", &setup.source), ("source", &setup.target)] {
+            let refuses = |evidence: &str| {
+                let error = stderr_of_failure(&setup.order(to));
+                assert!(error.contains("directly") && error.contains(evidence), "{error}");
+            };
+            let direct = old.connect().await;
+            let idle = (watch(&direct, "/quiet", 0).await.unwrap(), keep_alive(&direct, 7).await);
+            refuses("watch streams: 1, keep-alive streams: 1");
+            let (is_safe, report) = setup.status();
+            assert!(!is_safe && report.contains("not safe: clients still use"), "{report}");
+            drop(idle);
+
+            let is_done = Arc::new(AtomicBool::new(false));
+            let writer = tokio::spawn(write_counter(direct, is_done.clone()));
+            refuses("writes and transactions");
+            is_done.store(true, Relaxed);
+            writer.await.unwrap();
+            setup.switch_to(to);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn status_reports_the_way_back_and_no_stream_outlives_its_client() {
+    let mut setup = Setup::new(Path::new(KELSON), &[]).await;
+    let (migration, client) = setup.serve().await;
+    grant(&client, 7, 900).await;
+    migration.wait_until_verified(2).await;
+    // A stream that the proxy kept open on the member would count as a direct client.
+    drop((watch(&client, "/quiet", 0).await.unwrap(), keep_alive(&client, 7).await));
+    let (is_safe, report) = setup.status();
+    let expected = ["Lag: 0 revisions", "Last comparison: equal at revision 2", "Way back: ready", "target: safe"];
+    assert!(is_safe && expected.iter().all(|part| report.contains(part)), "{report}");
+
+    setup.switch_to("target");
+    setup.source.kill();
+    let (is_safe, report) = setup.status();
+    assert!(!is_safe && report.contains("Way back: not ready") && report.contains("source: not safe"), "{report}");
 }
 
 /// Without the notification, the client would resume at a compacted revision and list again.
@@ -231,7 +298,7 @@ async fn restart_at_any_step_leaves_one_writable_side() {
 async fn failed_switch_stays_on_the_source() {
     let mut setup = Setup::new(Path::new(KELSON), &[]).await;
     let (_migration, client) = setup.serve().await;
-    let order = ["migrate", "--state-dir", &setup.state_dir, "--switch-to", "target"];
+    let order = ["migrate", "--state-dir", &setup.state_dir, "--switch-to", "target", AT_ONCE];
     let error = stderr_of_failure(&[&order[..], &["--hold-timeout=1ns"]].concat());
     assert!(error.contains("--hold-timeout of 1ns passed"), "{error}");
     until("an open source", || async { setup.writable_sides().await == ["source"] }).await;
@@ -261,7 +328,7 @@ const USERS: [&str; 3] = ["user add root:secret", "user grant-role root root", "
 async fn clients_with_passwords_log_in_again_after_a_switch() {
     for program in source_programs() {
         let setup = Setup::new(&program, &USERS).await;
-        let (_migration, client) = setup.serve().await;
+        let (migration, client) = setup.serve().await;
         let log_in = async || {
             let login = pb::AuthenticateRequest { name: "root".into(), password: "secret".into() };
             AuthClient::new(client.0.clone()).authenticate(login).await.unwrap().into_inner().token
@@ -283,6 +350,7 @@ async fn clients_with_passwords_log_in_again_after_a_switch() {
             &[&["ctl", "--endpoints", &setup.source.client_url, "put", "/direct", "1"], ROOT].concat(),
         );
         assert!(error.contains("corrupt cluster") || error.contains("read-only replica"), "{error}");
+        assert!(!migration.log().contains("is a pipe"));
     }
 }
 

@@ -62,7 +62,9 @@ async fn replica_keeps_its_leases_until_the_migration_ends() {
 
     let waiting = Migration::start(&scratch, &free_url(), &target.client_url, &[]);
     waiting.wait_for_log("retrying").await;
-    assert!(stdout_of(KELSON, &["migrate", "--from", &target.client_url, "--unfreeze"]).contains("replica mode"));
+    assert!(stderr_of_failure(&["migrate", "--from", &target.client_url, "--unfreeze"]).contains("--without-source"));
+    let promote = ["migrate", "--to", &target.client_url, "--finish", "--without-source"];
+    assert!(stdout_of(KELSON, &promote).contains("replica mode"));
     until("the expiry on the target", || async { key_count(&copy).await == 1 }).await;
 }
 
@@ -155,6 +157,35 @@ async fn an_etcd_leader_is_not_hashed_while_another_endpoint_is_silent() {
     }
 }
 
+/// A follower calls the leader for each renewal, and serves the renewals of a stream one by one.
+#[tokio::test]
+async fn leases_of_an_etcd_copy_are_renewed_on_its_new_leader_over_several_streams() {
+    let Some(etcd_tools) = etcd_dir() else { return };
+    let scratch = Scratch::new();
+    let root = tempfile::tempdir().unwrap();
+    let new_member = |name| Member::new(etcd_tools.join("etcd"), root.path(), name);
+    let mut copies = ["a", "b", "c"].map(|name| new_member(name).with_flags(&["--election-timeout=10000"]));
+    start_all(&mut copies).await;
+    let client = copies[0].connect().await;
+    join_all((1..=100).map(|id| grant(&client, id, 900))).await;
+    let endpoints = copies.each_ref().map(|copy| copy.client_url.as_str()).join(",");
+    let _migration = Migration::start(&scratch, &free_url(), &endpoints, &["--standby"]);
+
+    let streams = async |member: &Member| {
+        let labels = r#"{grpc_method="LeaseKeepAlive",grpc_service="etcdserverpb.Lease",grpc_type="bidi_stream"}"#;
+        scrape(&member.client_url, &format!("grpc_server_started_total{labels}")).await.unwrap()
+    };
+    until("the first round", || async { join_all(copies.iter().map(streams)).await.iter().sum::<i64>() > 1 }).await;
+    let status = async |member: &Member| {
+        member.connect().await.maintenance().status(pb::StatusRequest {}).await.unwrap().into_inner()
+    };
+    let used = join_all(copies.iter().map(streams)).await;
+    let next = &copies[used.iter().position(|count| *count == 0).unwrap()];
+    let target_id = status(next).await.header.unwrap().member_id;
+    stdout_of(KELSON, &["ctl", "--endpoints", &endpoints, "move-leader", &format!("{target_id:x}")]);
+    until("a round on the new leader", || async { streams(next).await > 1 }).await;
+}
+
 #[tokio::test]
 async fn export_of_a_snapshot_keeps_the_format_for_etcd_3_6() {
     let scratch = Scratch::new();
@@ -203,7 +234,6 @@ async fn revisions_beyond_the_request_limit_are_replayed() {
     let last = client.put("/largest", &vec![0; (3 << 19) - 40], 0).await;
     let summary = stdout_of(KELSON, &["migrate", "--from", &source.client_url, "--to", &target.client_url, "--finish"]);
     assert!(summary.contains(&format!("revision {last}, with the same hash")), "{summary}");
-    assert!(summary.contains("warning: the source is not frozen"), "{summary}");
 }
 
 #[tokio::test]

@@ -8,15 +8,17 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kelson::internal::base::clock::Clock;
+use kelson::internal::diagnosis::scrape::Scrape;
 use kelson::proto::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
 use tonic::metadata::MetadataValue;
 
-use super::connection::{Connection, MemberStatus};
+use super::connection::{Connection, Member, MemberStatus};
 use super::error::{Error, Result};
+use super::tally::Tally;
 use crate::args::print_stderr;
-use crate::client::dial::REAL_MEMBERS;
-use crate::client::session::Source;
+use crate::client::dial::{self, REAL_MEMBERS};
+use crate::client::session::{Source, root_cause};
 
 /// Time for which [`Cluster::connect`] waits for the leader once another member has responded.
 const LEADER_GRACE: Duration = Duration::from_millis(200);
@@ -24,6 +26,7 @@ const OUTAGE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for which [`Cluster::survey_for_hash`] waits for a silent follower. It covers etcd's hash of
 /// 8 GB.
 const HASHING_FOLLOWER_TIMEOUT: Duration = Duration::from_secs(180);
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The members that have responded, in the order of the endpoints.
 type Responses = Vec<(Connection, MemberStatus)>;
@@ -32,7 +35,7 @@ type Responses = Vec<(Connection, MemberStatus)>;
 #[derive(Clone)]
 pub struct Cluster {
     /// The members in the order given.
-    pub members: Arc<[Arc<Source>]>,
+    pub members: Arc<[Arc<Member>]>,
 }
 
 impl fmt::Display for Cluster {
@@ -45,7 +48,13 @@ impl Cluster {
     /// Creates a cluster without connecting to it.
     pub fn new(members: Vec<Source>) -> Self {
         assert!(!members.is_empty(), "an empty endpoint list is rejected when it is parsed");
-        Self { members: members.into_iter().map(Arc::new).collect() }
+        let tally = Arc::<Tally>::default();
+        Self { members: members.into_iter().map(|source| Arc::new(Member { source, tally: tally.clone() })).collect() }
+    }
+
+    /// Returns the count of this process's calls to the cluster.
+    pub fn tally(&self) -> &Arc<Tally> {
+        &self.members[0].tally
     }
 
     /// Returns the endpoints as the user typed them.
@@ -122,7 +131,7 @@ impl Cluster {
     }
 }
 
-async fn probe(member: Arc<Source>) -> Result<(Connection, MemberStatus)> {
+async fn probe(member: Arc<Member>) -> Result<(Connection, MemberStatus)> {
     let mut connection = Connection::open(member).await?;
     connection.revision().await?;
     connection.has_responded = true;
@@ -130,11 +139,33 @@ async fn probe(member: Arc<Source>) -> Result<(Connection, MemberStatus)> {
     Ok((connection, status))
 }
 
-/// Fails if both connections lead to one cluster. Writes to neither.
+/// Reads a member's `/metrics`.
+pub async fn scrape(member: &Source) -> Result<Scrape, String> {
+    let get = async {
+        let stream = member.remote().dial().await.map_err(|error| root_cause(&error))?;
+        let response = dial::http_get(stream, member.remote(), "/metrics", http::Request::builder()).await;
+        response.map_err(|error| root_cause(&*error))
+    };
+    let response = tokio::time::timeout(SCRAPE_TIMEOUT, get).await;
+    let response = response.map_err(|_| format!("no response after {SCRAPE_TIMEOUT:?}"))??;
+    match response.status().is_success() {
+        true => Ok(Scrape::parse(&String::from_utf8_lossy(response.body()))),
+        false => Err(format!("status {}", response.status())),
+    }
+}
+
+/// Returns true if both endpoints lead to one cluster.
+pub async fn is_same_cluster(one: &Source, other: &Source) -> Result<bool, String> {
+    let connect = async |member: &Source| Cluster::new(vec![member.clone()]).connect().await;
+    let compare = async { share_cluster(&connect(one).await?, &connect(other).await?).await };
+    compare.await.map_err(|error| error.to_string())
+}
+
+/// Returns true if both connections lead to one cluster. Writes to neither.
 ///
 /// A restored copy can have its source's IDs, and two hosts can both advertise `localhost`. The
 /// target's Raft position must therefore also lie between two readings of the source's.
-pub async fn require_distinct(source: &Connection, target: &Connection) -> Result<()> {
+async fn share_cluster(source: &Connection, target: &Connection) -> Result<bool> {
     let position = async |member: &Connection| {
         member.revision().await?;
         let status = member.status().await?;
@@ -143,7 +174,12 @@ pub async fn require_distinct(source: &Connection, target: &Connection) -> Resul
     let before = position(source).await?;
     let between = position(target).await?;
     let after = position(source).await?;
-    if !(before..=after).contains(&between) || client_urls(source).await?.is_disjoint(&client_urls(target).await?) {
+    Ok((before..=after).contains(&between) && !client_urls(source).await?.is_disjoint(&client_urls(target).await?))
+}
+
+/// Fails if both connections lead to one cluster.
+pub async fn require_distinct(source: &Connection, target: &Connection) -> Result<()> {
+    if !share_cluster(source, target).await? {
         return Ok(());
     }
     Err(Error::Fatal(format!(
@@ -155,8 +191,13 @@ pub async fn require_distinct(source: &Connection, target: &Connection) -> Resul
 }
 
 async fn client_urls(member: &Connection) -> Result<BTreeSet<String>> {
+    Ok(member_list(member).await?.into_iter().flat_map(|member| member.client_ur_ls).collect())
+}
+
+/// Returns the cluster's members, even through a proxy that advertises itself.
+pub async fn member_list(member: &Connection) -> Result<Vec<pb::Member>> {
     let mut request = member.request(pb::MemberListRequest::default());
     request.metadata_mut().insert(REAL_MEMBERS, MetadataValue::from_static("true"));
     let listed = member.call(ClusterClient::new(member.session.channel.clone()).member_list(request)).await?;
-    Ok(listed.members.into_iter().flat_map(|member| member.client_ur_ls).collect())
+    Ok(listed.members)
 }

@@ -1,12 +1,14 @@
 //! A migration's connection to one member of the source or the target. Every call has a timeout.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use kelson::internal::api::grpc::authn::REPLICA;
+use kelson::internal::api::grpc::maintenance::{ENCRYPTED, SOURCE_REVISION};
 use kelson::internal::state::freeze;
 use kelson::proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
@@ -21,6 +23,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::error::{Error, Result};
+use super::tally::{Call, Tally, Use};
 use crate::client::session::{Session, Source, root_cause};
 
 /// As a key, the first one; as the end of a range, no limit.
@@ -32,11 +35,27 @@ pub const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// A login also waits for bcrypt.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// One endpoint of a cluster.
+pub struct Member {
+    /// The address and the credentials.
+    pub source: Source,
+    /// The calls to all endpoints of the cluster.
+    pub tally: Arc<Tally>,
+}
+
+impl Deref for Member {
+    type Target = Source;
+
+    fn deref(&self) -> &Source {
+        &self.source
+    }
+}
+
 /// An authenticated connection.
 #[derive(Clone)]
 pub struct Connection {
     /// The member's address and the credentials.
-    pub member: Arc<Source>,
+    pub member: Arc<Member>,
     /// The channel and the token.
     pub session: Session,
     /// True if requests are marked as replicated writes, which only a replica accepts.
@@ -51,12 +70,19 @@ pub struct MemberStatus {
     pub response: pb::StatusResponse,
     /// True in replica mode; `None` if the server has no such mode.
     pub is_replica: Option<bool>,
+    /// True if the member encrypts its data at rest.
+    pub is_encrypted: bool,
 }
 
 impl MemberStatus {
     /// Returns the ID of the member's cluster.
     pub fn cluster_id(&self) -> u64 {
         self.response.header.as_ref().map_or(0, |header| header.cluster_id)
+    }
+
+    /// Returns the member's ID.
+    pub fn member_id(&self) -> u64 {
+        self.response.header.as_ref().map_or(0, |header| header.member_id)
     }
 
     /// Returns true if the member is the leader.
@@ -92,6 +118,7 @@ pub struct Watch {
     responses: Streaming<pb::WatchResponse>,
     /// Dropping the sender ends the request stream, which would otherwise keep the connection open.
     _guard: oneshot::Sender<!>,
+    _call: Call,
 }
 
 impl Watch {
@@ -115,7 +142,7 @@ pub fn marked<T>(mut request: Request<T>) -> Request<T> {
 
 impl Connection {
     /// Connects and logs in.
-    pub async fn open(member: Arc<Source>) -> Result<Self> {
+    pub async fn open(member: Arc<Member>) -> Result<Self> {
         let login = tokio::time::timeout(LOGIN_TIMEOUT, member.log_in()).await;
         let session = login.unwrap_or_else(|_| Err(format!("{} did not complete the login", member.endpoint)));
         Ok(Self { session: session.map_err(Error::Unavailable)?, member, is_replicator: false, has_responded: false })
@@ -140,9 +167,15 @@ impl Connection {
         request
     }
 
-    /// Returns a client of the KV service.
+    /// Returns a client of the KV service. Reads use [`Connection::range`], which counts them.
     pub fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.session.channel.clone()).max_decoding_message_size(usize::MAX)
+    }
+
+    /// Sends a range request. It has no timeout.
+    pub async fn range(&self, range: pb::RangeRequest) -> Result<Response<pb::RangeResponse>, Status> {
+        let _call = self.member.tally.start(Use::Read);
+        self.kv().range(self.request(range)).await
     }
 
     /// Returns a client of the Lease service.
@@ -192,17 +225,26 @@ impl Connection {
     /// Returns the cluster's revision. The read is linearizable, so the member is then up to date.
     pub async fn revision(&self) -> Result<i64> {
         let probe = pb::RangeRequest { key: ALL_KEYS, count_only: true, ..Default::default() };
-        let response = self.call(self.kv().range(self.request(probe))).await?;
+        let response = self.call(self.range(probe)).await?;
         Ok(response.header.map_or(0, |header| header.revision))
     }
 
     /// Returns the member's status.
     pub async fn status(&self) -> Result<MemberStatus> {
-        let request = marked(self.request(pb::StatusRequest {}));
+        self.exchange_status(None).await
+    }
+
+    /// Returns the member's status, and tells a replica the revision of its source.
+    pub async fn exchange_status(&self, source_revision: Option<i64>) -> Result<MemberStatus> {
+        let mut request = marked(self.request(pb::StatusRequest {}));
+        if let Some(revision) = source_revision.filter(|_| self.is_replicator) {
+            request.metadata_mut().insert(SOURCE_REVISION, revision.into());
+        }
         let response = within(CALL_TIMEOUT, self.maintenance().status(request)).await;
         let response = response.map_err(|status| self.failure(&status))?;
         let is_replica = response.metadata().get(REPLICA).map(|value| value == "true");
-        Ok(MemberStatus { response: response.into_inner(), is_replica })
+        let is_encrypted = response.metadata().contains_key(ENCRYPTED);
+        Ok(MemberStatus { response: response.into_inner(), is_replica, is_encrypted })
     }
 
     /// Returns the authentication status, or `None` from etcd 3.4, which does not report it.
@@ -221,7 +263,7 @@ impl Connection {
     pub async fn compact_revision(&self, known: i64) -> Result<i64> {
         let revision = known.max(1);
         let probe = pb::RangeRequest { key: ALL_KEYS, revision, count_only: true, ..Default::default() };
-        if self.call_expecting("has been compacted", self.kv().range(self.request(probe))).await?.is_some() {
+        if self.call_expecting("has been compacted", self.range(probe)).await?.is_some() {
             return Ok(known);
         }
         let mut watch = self.watch(revision).await?;
@@ -245,7 +287,8 @@ impl Connection {
         let keep_open = guard_dropped.into_stream().filter_map(|_: Result<!, _>| std::future::ready(None));
         let requests = stream::iter([create]).chain(keep_open);
         let mut client = WatchClient::new(self.session.channel.clone()).max_decoding_message_size(usize::MAX);
-        Ok(Watch { responses: self.call(client.watch(self.request(requests))).await?, _guard: guard })
+        let call = self.member.tally.start(Use::Watch);
+        Ok(Watch { responses: self.call(client.watch(self.request(requests))).await?, _guard: guard, _call: call })
     }
 
     /// Returns the IDs of all leases.
@@ -284,7 +327,11 @@ mod tests {
             "memberID:9 alarm:CORRUPT".to_owned(),
             "alarm:CORRUPT".to_owned(),
         ];
-        let status = MemberStatus { response: pb::StatusResponse { errors, ..Default::default() }, is_replica: None };
+        let status = MemberStatus {
+            response: pb::StatusResponse { errors, ..Default::default() },
+            is_replica: None,
+            is_encrypted: false,
+        };
         assert_eq!(status.freezes(), [0, 7]);
     }
 }

@@ -21,8 +21,9 @@ use super::error::{Error, Result};
 use super::fence::LOCKOUT_ROLE;
 use super::finish::Finished;
 use super::follower::{REPORT_INTERVAL, Schedule};
+use super::passwords;
 use super::progress::Progress;
-use super::target::{ENDED_LEASE_TTL_SECONDS, LeaseCheck, Target, require_not_ahead};
+use super::target::{ENDED_LEASE_TTL_SECONDS, LeaseCheck, Target, require_no_leak, require_not_ahead};
 use super::users::{Accounts, Fencing};
 use super::verify::{Copies, Reader};
 use crate::common::describe_bump;
@@ -35,6 +36,8 @@ pub struct Directory {
     standby: Standby,
     path: PathBuf,
     fencing: Fencing,
+    /// True if the directory has keys, or `--in-clear` was given.
+    admits_encrypted: bool,
     needs_snapshot: bool,
     progress_saves: Schedule,
     user_listings: Schedule,
@@ -42,10 +45,11 @@ pub struct Directory {
 
 impl Directory {
     /// Opens or creates the directory of the member that `config` describes.
-    pub fn new(config: &Config, given: GivenFlags, fencing: Fencing) -> Result<Self> {
+    pub fn new(config: &Config, given: GivenFlags, fencing: Fencing, in_clear: bool) -> Result<Self> {
         let standby = Standby::open(config, given)?;
         Ok(Self {
             needs_snapshot: standby.state().is_none(),
+            admits_encrypted: in_clear || standby.is_encrypted(),
             standby,
             path: config.data_dir.clone().unwrap_or_default(),
             fencing,
@@ -124,6 +128,20 @@ impl Directory {
         }
     }
 
+    /// Returns the source's accounts if they equal the copy's. A change requires a new snapshot,
+    /// because the Auth API does not return passwords.
+    async fn check_accounts(&self, source: &Connection) -> Result<Accounts> {
+        let mut remote = Accounts::read(source).await?;
+        let mut local = Accounts::of(&self.store().auth().load());
+        Accounts::ignore_lockout(&mut remote, &mut local, self.fencing);
+        // The auth revision shows a changed password.
+        let has_same_passwords = !remote.has_users() || remote.revision.is_none() || remote.revision == local.revision;
+        match has_same_passwords && remote.differences(&local).is_empty() {
+            true => Ok(remote),
+            false => Err(Error::NeedsSnapshot("users or roles have changed on the source".to_owned())),
+        }
+    }
+
     fn store(&self) -> &Store {
         self.standby.state().expect("`attach` has installed a snapshot")
     }
@@ -140,7 +158,9 @@ impl Target for Directory {
     }
 
     async fn attach(&mut self, source: &Connection) -> Result<()> {
-        let cluster_id = source.status().await?.cluster_id();
+        let status = source.status().await?;
+        require_no_leak(source.endpoint(), &status, self.path.display(), self.admits_encrypted)?;
+        let cluster_id = status.cluster_id();
         if let Some(expected) = self.standby.source().filter(|expected| *expected != cluster_id) {
             return Err(Error::Fatal(format!(
                 "{} belongs to cluster {cluster_id:x}, and the directory follows cluster {expected:x}: choose a new \
@@ -156,7 +176,9 @@ impl Target for Directory {
             return Err(Error::Diverged(format!("{endpoint} has jumped from revision {revision} to {latest}")));
         }
         if self.needs_snapshot {
-            let saved = source.member.save(&*self.standby.snapshot_disk(), &self.standby.snapshot_path()).await;
+            let mut member = source.member.source.clone();
+            member.unless_encrypted = !self.admits_encrypted;
+            let saved = member.save(&*self.standby.snapshot_disk(), &self.standby.snapshot_path()).await;
             saved.map_err(Error::Unavailable)?;
             self.standby.install_snapshot(cluster_id)?;
             self.needs_snapshot = false;
@@ -207,7 +229,7 @@ impl Target for Directory {
             None => self.user_listings.take_due(),
         };
         if may_differ {
-            self.check_users(source).await?;
+            self.check_accounts(source).await?;
         }
         if self.progress_saves.take_due() {
             let contact =
@@ -219,17 +241,17 @@ impl Target for Directory {
         Ok(sizes.live_bytes + sizes.history_bytes)
     }
 
-    /// A change requires a new snapshot, because the Auth API does not return passwords.
     async fn check_users(&mut self, source: &Connection) -> Result<()> {
-        let mut remote = Accounts::read(source).await?;
-        let mut local = Accounts::of(&self.store().auth().load());
-        Accounts::ignore_lockout(&mut remote, &mut local, self.fencing);
-        // Only the auth revision shows a changed password.
-        let has_same_passwords = !remote.has_users() || remote.revision.is_none() || remote.revision == local.revision;
-        match has_same_passwords && remote.differences(&local).is_empty() {
-            true => Ok(()),
-            false => Err(Error::NeedsSnapshot("users or roles have changed on the source".to_owned())),
+        let accounts = self.check_accounts(source).await?;
+        // Only a snapshot shows a changed password on etcd 3.4.
+        if accounts.has_users() && accounts.revision.is_none() {
+            let users = self.store().meta().auth.into_iter().flat_map(|auth| auth.users);
+            let local = passwords::by_name(users.filter_map(|stored| stored.user));
+            if passwords::fetch_passwords(&source.member).await? != local {
+                return Err(Error::NeedsSnapshot("a password has changed on the source".to_owned()));
+            }
         }
+        Ok(())
     }
 
     fn reader(&self) -> Reader {

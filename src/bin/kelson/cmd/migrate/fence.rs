@@ -9,6 +9,9 @@
 //! The cluster replicates and stores all three, so they outlast this process. Every function here
 //! can be repeated after a failure.
 
+use std::time::Duration;
+
+use futures_util::future::join_all;
 use kelson::internal::api::grpc::maintenance::PROMOTE_REPLICA;
 use kelson::internal::base::clock::Clock;
 use kelson::internal::base::shell::shell_quote;
@@ -18,17 +21,21 @@ use kelson::internal::state::freeze;
 use kelson::proto::etcdserverpb as pb;
 use pb::alarm_request::AlarmAction;
 
-use super::cluster::Cluster;
+use super::cluster::{self, Cluster};
 use super::connection::{CALL_TIMEOUT, Connection, marked, within};
 use super::error::{Error, Result};
 use crate::common::describe_bump;
 
-/// The owner of the freeze of `--finish --fence`. Each attempt to switch has an owner of its own.
+/// The owner of the freeze of `--finish`. Each attempt to switch has an owner of its own.
 pub const FINISH_OWNER: u32 = 0;
 /// A role without permissions that tells a lockout from the cluster's own authentication.
 pub const LOCKOUT_ROLE: &str = "kelson-migrate-lockout";
 /// The error for a lockout without the credentials that it needs.
 pub const NEEDS_ROOT: &str = "--fence requires --user root:PASSWORD, the account that it creates to lock clients out";
+/// Time for which a check waits for the slower members.
+const MEMBER_GRACE: Duration = Duration::from_secs(1);
+/// Time in which a migration that reaches its source reports to its replica, with a margin.
+const REPORT_WAIT: Duration = Duration::from_secs(2);
 
 /// Freezes a cluster. Its revision is final when the call returns.
 pub async fn freeze(member: &Connection, owner: u32) -> Result<()> {
@@ -127,12 +134,22 @@ pub async fn is_closed(cluster: &Cluster) -> Result<bool> {
     Ok(!member.status().await?.freezes().is_empty() || is_locked_out(&member).await?)
 }
 
-/// Returns a sentence for a cluster that stays frozen, if that weakens its authentication.
-pub async fn exposure_warning(member: &Connection) -> Result<&'static str> {
-    Ok(match member.status().await?.version() < (3, 6, 0) && auth_state(member).await?.0 {
-        true => " Until it is stopped or restarted, this etcd release lets any client change users and roles.",
-        false => "",
-    })
+/// Fails if a freeze would let any client of `cluster` change its users and roles. Under a CORRUPT
+/// alarm, etcd before 3.6 applies requests without checking permissions. A lockout does not count,
+/// because the cluster was open to every client before it.
+pub async fn require_safe_freeze(cluster: &Cluster, member: &Connection) -> Result<()> {
+    if !Access::read(member).await?.has_own_auth() {
+        return Ok(());
+    }
+    let members = cluster.survey(MEMBER_GRACE).await?;
+    let Some((old, status)) = members.iter().find(|(_, status)| status.version() < (3, 6, 0)) else { return Ok(()) };
+    Err(Error::Fatal(format!(
+        "{} runs etcd {} with authentication, and a freeze would let any client change its users and roles. Upgrade \
+         it to 3.6, or migrate in place with --migrate-from-etcd. Or block all other access to its client ports until \
+         it is stopped, and add --allow-auth-bypass",
+        old.endpoint(),
+        status.response.version.escape_debug()
+    )))
 }
 
 /// Returns the password for a lockout.
@@ -202,7 +219,8 @@ async fn promote(member: &Connection) -> Result<String> {
     Ok(describe_bump(revision, bumped.abs_diff(revision)))
 }
 
-/// `--to --finish --without-source`: like [`remove_all`], but `cluster` must be a replica.
+/// `--to --finish --without-source`: promotes a replica, and removes whatever else a migration has put
+/// on it.
 pub async fn finish_without_source(cluster: &Cluster) -> Result<String> {
     if cluster.connect().await?.status().await?.is_replica != Some(true) {
         return Err(Error::Fatal(format!(
@@ -210,21 +228,49 @@ pub async fn finish_without_source(cluster: &Cluster) -> Result<String> {
              that"
         )));
     }
-    remove_all(cluster).await
+    let before = last_report(cluster).await;
+    tokio::time::sleep(REPORT_WAIT).await;
+    if before.is_some() && last_report(cluster).await > before {
+        return Err(Error::Fatal(format!(
+            "the source of {cluster} is not lost: a kelson migrate still reaches it, and both would take writes. Stop \
+             that command, and run it with --finish"
+        )));
+    }
+    let member = cluster.connect().await?;
+    let consequence = format!("Any writes that were not replicated are lost.\n{}", promote(&member).await?);
+    remove_all(cluster, member, vec!["replica mode"], &consequence).await
 }
 
-/// `--unfreeze`: removes everything that a migration has put on `cluster`, but no other alarm. A
-/// replica is promoted.
-pub async fn remove_all(cluster: &Cluster) -> Result<String> {
-    let mut member = cluster.connect().await?;
-    let mut removed = Vec::new();
-    let mut consequence = "If that one has issued later revisions, its writes are not here, and its clients must be \
-                           restarted, or their watches will skip writes.\n"
-        .to_owned();
+/// Returns the Unix time at which a migration last told the replica its source's revision.
+async fn last_report(replica: &Cluster) -> Option<i64> {
+    let scrapes = join_all(replica.members.iter().map(|member| cluster::scrape(member))).await;
+    let times = scrapes.into_iter().flatten().filter_map(|scrape| scrape.sum("kelson_replica_heard_timestamp_seconds"));
+    times.map(|time| time as i64).max()
+}
+
+/// `--unfreeze`: lifts the freeze and the lockout.
+pub async fn unfreeze(cluster: &Cluster) -> Result<String> {
+    let member = cluster.connect().await?;
     if member.status().await?.is_replica == Some(true) {
-        consequence = format!("Any writes that were not replicated are lost.\n{}", promote(&member).await?);
-        removed.push("replica mode");
+        return Err(Error::Fatal(format!(
+            "{cluster} is a replica, and may lack writes of its source. End its migration with --finish or a switch. \
+             If the source is lost, give those writes up with: kelson migrate --to {} --finish --without-source",
+            shell_quote(&cluster.to_string())
+        )));
     }
+    let consequence = "If that one has issued later revisions, its writes are not here, and its clients must be \
+                       restarted, or their watches will skip writes.\n";
+    remove_all(cluster, member, Vec::new(), consequence).await
+}
+
+/// Removes the freezes and the lockout, but no other alarm. The summary also names the restrictions
+/// that the caller has `removed`.
+async fn remove_all(
+    cluster: &Cluster,
+    mut member: Connection,
+    mut removed: Vec<&str>,
+    consequence: &str,
+) -> Result<String> {
     removed.extend(admit_clients(&mut member).await?);
     for owner in member.status().await?.freezes() {
         lift_freeze(&member, owner).await?;

@@ -5,7 +5,7 @@ use kelson::proto::etcdserverpb as pb;
 use super::connection::Connection;
 use super::error::{Error, Result};
 use super::fence::{self, Access};
-use super::follower::{Feed, Follower, LAG_REVISIONS_MAX, REPORT_INTERVAL, Schedule};
+use super::follower::{Feed, Follower, LAG_REVISIONS_MAX};
 use super::target::{LeaseCheck, Target};
 use super::verify::Verified;
 use crate::args::print_stderr;
@@ -18,14 +18,20 @@ pub struct Finished {
     pub advice: String,
 }
 
-/// Copies the remaining writes. With `is_fencing`, it freezes the source; otherwise it waits until
-/// the source's clients have stopped.
-pub async fn finish<T: Target>(follower: &mut Follower<T>, is_fencing: bool) -> Result<Finished> {
-    if !is_fencing {
-        return follower.run(finish_when_quiet).await;
-    }
+/// The settings of `--finish`.
+#[derive(Clone, Copy)]
+pub struct Options {
+    /// `--fence`.
+    pub locks_out: bool,
+    /// `--allow-auth-bypass`.
+    pub allows_auth_bypass: bool,
+}
+
+/// Freezes the source, and copies the remaining writes.
+pub async fn finish<T: Target>(follower: &mut Follower<T>, options: Options) -> Result<Finished> {
     let mut may_be_frozen = false;
-    let result = follower.run(async |follower, feed| finish_frozen(follower, feed, &mut may_be_frozen).await).await;
+    let result =
+        follower.run(async |follower, feed| finish_frozen(follower, feed, options, &mut may_be_frozen).await).await;
     result.map_err(|error| match may_be_frozen {
         true => Error::Fatal(format!("{error}\nThe source is frozen. {}", fence::removal_hint(&follower.source))),
         false => error,
@@ -35,11 +41,15 @@ pub async fn finish<T: Target>(follower: &mut Follower<T>, is_fencing: bool) -> 
 async fn finish_frozen<T: Target>(
     follower: &mut Follower<T>,
     feed: &mut Feed,
+    options: Options,
     may_be_frozen: &mut bool,
 ) -> Result<Finished> {
     // Everything that can be rejected without an outage comes before the freeze.
     require_data(&feed.source).await?;
-    if Access::read(&feed.source).await?.allows_lockout() {
+    if !options.allows_auth_bypass {
+        fence::require_safe_freeze(&follower.source, &feed.source).await?;
+    }
+    if options.locks_out && Access::read(&feed.source).await?.allows_lockout() {
         fence::root_password(&feed.source)?;
     }
     follower.target.check_users(&feed.source).await?;
@@ -59,44 +69,19 @@ async fn finish_frozen<T: Target>(
     follower.target.sync_leases(&feed.source, LeaseCheck::FinalAll).await?;
     follower.target.check_users(&feed.source).await?;
     // Reads stay correct until the target takes a write, so they are stopped last.
-    let state = match fence::lock_out(&mut feed.source).await? {
+    let state = match options.locks_out && fence::lock_out(&mut feed.source).await? {
         true => "is frozen and accepts only user root",
-        false => "is frozen, but its users can still read from it",
+        false => "is frozen, but clients can still read from it",
     };
     fence::require_frozen(&feed.source).await?;
     if feed.source.revision().await? != verified.revision {
         return Err(Error::Unavailable(format!("{} took a write after the freeze", feed.source.endpoint())));
     }
-    let exposure = fence::exposure_warning(&feed.source).await?;
     let advice = format!(
         "The source {state}. Its /health and /readyz now fail. Stop it, so that open watches and keep-alives move to \
-         the target.{exposure}\n{hint}\n"
+         the target.\n{hint}\n"
     );
     Ok(Finished { verified, advice })
-}
-
-async fn finish_when_quiet<T: Target>(follower: &mut Follower<T>, feed: &mut Feed) -> Result<Finished> {
-    require_data(&feed.source).await?;
-    let mut reminders = Schedule::every(REPORT_INTERVAL);
-    loop {
-        follower.follow_to_present(feed).await?;
-        if feed.source.revision().await? == follower.target.revision() {
-            let verified = follower.verify(feed).await?;
-            follower.target.sync_leases(&feed.source, LeaseCheck::All).await?;
-            follower.target.check_users(&feed.source).await?;
-            if feed.source.revision().await? == verified.revision {
-                let advice = "warning: the source is not frozen. If it issues another revision, if only by expiring a \
-                              lease, a watch that moves from it to the copy skips writes. Restart the clients when \
-                              you move them.\n";
-                return Ok(Finished { verified, advice: advice.to_owned() });
-            }
-        }
-        if reminders.take_due() {
-            print_stderr("the source is still receiving writes: stop the clients, or add --fence");
-        }
-        // Hashing is expensive for the source, so wait for a pause in its writes.
-        follower.follow_to_pause(feed).await?;
-    }
 }
 
 /// Fails for a cluster that has never been used, which is more likely a wrong address.

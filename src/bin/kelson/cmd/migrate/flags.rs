@@ -10,7 +10,7 @@ use crate::common::{KEY_FILE, KMS};
 
 /// The forms of the command.
 pub const USAGE: &str = "--from URLS --to URLS [--listen-addr ADDRESS --state-dir DIR]
---state-dir DIR --switch-to target|source
+--state-dir DIR --status|--switch-to target|source
 --from URLS --data-dir DIR
 --to URLS|--data-dir DIR --finish --without-source
 --from URLS --unfreeze";
@@ -28,27 +28,31 @@ Changes to users and roles are not copied. They are compared at the end, which d
 to TMPDIR if users exist.
 
 With --listen-addr, the command also forwards clients' gRPC calls to the source. --switch-to then
-moves those clients to the target, or back, without a failed call.
+moves those clients to the target, or back, without a failed call. It refuses while other clients
+use the old side directly. --status prints the lag, the last comparison, the state of the way back
+and whether a switch is safe. It exits with status 1 if a switch is not.
 
 With --data-dir, the copy is the data directory of a new member. Progress is also written to
 DIR/standby.prom. The directory keeps the member's peer URLs and token until a later command gives
 other ones.
 
-Without a switch, end the migration by repeating the command with --finish --fence. That freezes the
-source, copies the remaining writes and compares hashes. --unfreeze lifts the freeze. If the source
-is lost, --finish --without-source promotes a replica or a directory with the data that it has.
+Without a switch, end the migration by repeating the command with --finish. That freezes the source,
+copies the remaining writes and compares hashes. --unfreeze lifts the freeze. If the source is lost,
+--finish --without-source promotes a replica or a directory with the data that it has.
+
+The copy of an encrypted cluster must be encrypted too, unless you pass --in-clear.
 
 The TLS and authentication flags are those of etcdctl, apply to both clusters and can be set through
-etcdctl's environment variables. If authentication is enabled, connect as root. With --data-dir,
-password changes on etcd 3.4 cannot be detected.";
+etcdctl's environment variables. If authentication is enabled, connect as root.";
 
 /// The examples in the help.
 pub const EXAMPLE: &str = "  kelson migrate --from http://10.0.0.1:2379,http://10.0.0.2:2379 --to http://10.0.0.9:2379
   kelson migrate --from http://10.0.0.1:2379 --to http://10.0.0.9:2379 --fence --user root:secret \\
       --listen-addr 10.0.0.5:2379 --state-dir /var/lib/kelson-migrate
+  kelson migrate --state-dir /var/lib/kelson-migrate --status
   kelson migrate --state-dir /var/lib/kelson-migrate --switch-to target
   kelson migrate --from http://10.0.0.1:2379 --data-dir /var/lib/kelson --standby
-  kelson migrate --from http://10.0.0.1:2379 --data-dir /var/lib/kelson --finish --fence --user root:secret
+  kelson migrate --from http://10.0.0.1:2379 --data-dir /var/lib/kelson --finish
   kelson migrate --data-dir /var/lib/kelson --finish --without-source
   kelson migrate --from http://10.0.0.1:2379 --unfreeze --user root:secret";
 
@@ -68,21 +72,18 @@ pub const FLAGS: &[Flag] = &[
     switch("standby", "Keep retrying until stopped, even if a cluster is unreachable at startup."),
     option("verify-interval", "TIME", "Interval between comparisons of the hashes. Default: 10m"),
     option("listen-metrics-urls", "URL", "URL on which to serve progress metrics, such as http://127.0.0.1:2381"),
-    switch("finish", "Exit once writes to the source have stopped and all data is copied."),
+    switch("finish", "Freeze the source, copy its remaining writes and exit."),
     switch(
         "fence",
-        "With --finish: freeze the source and, if it has no users, lock clients out by creating the root user of \
-         --user. With --listen-addr: lock clients out of an etcd in that way while it follows.",
+        "With --finish: if the source has no users, also lock readers out by creating the root user of --user. \
+         With --listen-addr: lock clients out of an etcd in that way while it follows.",
     ),
     switch("copy-passwords", "With --to: give the target the source's password hashes at --finish or at a switch."),
     switch(
         "without-source",
         "With --finish: the source is lost; keep the data received so far, and bump the revision.",
     ),
-    switch(
-        "unfreeze",
-        "Lift the freeze and the lockout on the cluster of --from. A replica is promoted as with --without-source.",
-    ),
+    switch("unfreeze", "Lift the freeze and the lockout on the cluster of --from."),
     option("listen-addr", "ADDRESS", "With --to: address on which to serve clients, such as 10.0.0.5:2379"),
     option("cert-file", "FILE", "Server certificate (PEM) to present to clients."),
     option("key-file", "FILE", "Private key for --cert-file."),
@@ -95,6 +96,13 @@ pub const FLAGS: &[Flag] = &[
     option("state-dir", "DIR", "Directory that records which cluster serves the clients. It must survive restarts."),
     option("switch-to", "target|source", "Tell the migration that runs with --state-dir to move its clients."),
     option("hold-timeout", "TIME", "With --switch-to: give up if calls have been held for this long. Default: 1s"),
+    switch("status", "Print the state of the migration that runs with --state-dir, and whether a switch is safe."),
+    switch("allow-direct-clients", "With --switch-to: cut off any clients that still use the old side directly."),
+    switch(
+        "allow-auth-bypass",
+        "Freeze an etcd 3.4 or 3.5 with authentication, although any client can then change its users and roles.",
+    ),
+    switch("in-clear", "Copy an encrypted cluster to a directory or a cluster that does not encrypt, such as etcd."),
     KEY_FILE,
     KMS,
 ];
@@ -102,7 +110,18 @@ pub const FLAGS: &[Flag] = &[
 /// Hashing is expensive for the source, so the default interval is long.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(600);
 const HOLD_TIMEOUT: Duration = Duration::from_secs(1);
-const SWITCHES: [&str; 6] = ["standby", "finish", "fence", "copy-passwords", "without-source", "unfreeze"];
+const SWITCHES: &[&str] = &[
+    "standby",
+    "finish",
+    "fence",
+    "copy-passwords",
+    "without-source",
+    "unfreeze",
+    "status",
+    "allow-direct-clients",
+    "allow-auth-bypass",
+    "in-clear",
+];
 /// etcdctl's v2 commands read variables of these names, for the client's certificate.
 const NOT_IN_ENVIRONMENT: [&str; 2] = ["cert-file", "key-file"];
 
@@ -114,7 +133,11 @@ const NEEDS: &[(&str, &[&str])] = &[
     ("copy-passwords", &["finish", "listen-addr"]),
     ("listen-addr", &["to"]),
     ("listen-addr", &["state-dir"]),
-    ("state-dir", &["listen-addr", "switch-to"]),
+    ("state-dir", &["listen-addr", "switch-to", "status"]),
+    ("status", &["state-dir"]),
+    ("allow-direct-clients", &["switch-to"]),
+    ("allow-auth-bypass", &["finish", "switch-to", "status"]),
+    ("in-clear", &["from"]),
     ("switch-to", &["state-dir"]),
     ("hold-timeout", &["switch-to"]),
     ("cert-file", &["listen-addr"]),
@@ -129,6 +152,7 @@ const EXCLUDES: &[(&str, &[&str])] = &[
     ("finish", &["standby", "listen-addr"]),
     ("to", &["data-dir"]),
     ("without-source", &["from"]),
+    ("status", &["switch-to", "from", "to", "data-dir", "finish", "standby", "unfreeze", "listen-metrics-urls"]),
     ("unfreeze", &["to", "data-dir", "finish", "standby", "listen-metrics-urls", "verify-interval"]),
     (
         "switch-to",

@@ -264,28 +264,6 @@ impl<T: Target> Follower<T> {
         }
     }
 
-    /// Follows the source until the target has every revision that the source has now.
-    pub async fn follow_to_present(&mut self, feed: &mut Feed) -> Result<()> {
-        let goal = self.source_revision(feed).await?;
-        while self.target.revision() < goal {
-            self.step(feed).await?;
-        }
-        Ok(())
-    }
-
-    /// Follows the source until no revision has arrived between two polls.
-    pub async fn follow_to_pause(&mut self, feed: &mut Feed) -> Result<()> {
-        let mut at_last_poll = None;
-        loop {
-            let work = feed.next().await;
-            let revision = self.target.revision();
-            if matches!(work, Work::Poll) && at_last_poll.replace(revision) == Some(revision) {
-                return Ok(());
-            }
-            self.handle(feed, work).await?;
-        }
-    }
-
     /// Follows the source until both sides are found equal at the target's current revision or a
     /// later one. No comparison is running afterwards.
     pub async fn verify(&mut self, feed: &mut Feed) -> Result<Verified> {

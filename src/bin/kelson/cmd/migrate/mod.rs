@@ -8,7 +8,7 @@
 //! A migration ends with `finish` or with a `switch`. Both rest on one rule: a revision never has
 //! two meanings. The source is frozen (`fence`) before the copy issues a revision of its own.
 
-mod cluster;
+pub mod cluster;
 mod connection;
 mod directory;
 mod error;
@@ -21,14 +21,17 @@ mod passwords;
 mod progress;
 mod replay;
 mod switch;
+mod tally;
 mod target;
 mod users;
 mod verify;
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
 use kelson::Config;
+use kelson::config::Encryption;
 use kelson::internal::base::task;
 use kelson::internal::offline::standby::GivenFlags;
 use kelson::internal::state::auth::ROOT;
@@ -36,6 +39,7 @@ use kelson::internal::state::auth::ROOT;
 use crate::args::{Command, CommandError, Matches};
 use crate::client::session::{self, Source};
 use crate::cmd::grpc_proxy::listener;
+use crate::common::encryption;
 use crate::process::startup;
 use cluster::Cluster;
 use directory::Directory;
@@ -43,6 +47,7 @@ use error::Error;
 use follower::{Follower, RETRY_DELAY};
 use progress::SharedProgress;
 use replay::Replayer;
+use switch::census::Connector;
 use switch::control::{self, Order};
 use switch::side::{Side, Sides};
 use target::Target;
@@ -73,8 +78,8 @@ fn run(matches: &Matches) -> Result<String, CommandError> {
         return Ok(open_directory(matches)?.finish_without_source()?);
     }
     let runtime = spawn_io_runtime().map_err(|error| format!("cannot start the runtime: {error}"))?;
-    if let Some(side) = matches.value("switch-to") {
-        return runtime.block_on(order_switch(matches, side));
+    if matches.is_on("status") || matches.value("switch-to").is_some() {
+        return runtime.block_on(send_order(matches));
     }
     if let Some(to) = matches.value("to").filter(|_| is_source_lost) {
         let target = Cluster::new(Source::connector(matches)?(to)?);
@@ -84,7 +89,7 @@ fn run(matches: &Matches) -> Result<String, CommandError> {
     let connector = Source::connector(matches)?;
     let source = Cluster::new(connector(from)?);
     if matches.is_on("unfreeze") {
-        return Ok(runtime.block_on(fence::remove_all(&source))?);
+        return Ok(runtime.block_on(fence::unfreeze(&source))?);
     }
     let progress = SharedProgress::default();
     if let Some(url) = matches.value("listen-metrics-urls") {
@@ -95,7 +100,7 @@ fn run(matches: &Matches) -> Result<String, CommandError> {
     let clusters = Sides { source, target: Cluster::new(connector(to)?) };
     match matches.value("listen-addr") {
         None => runtime.block_on(copy_to_cluster(matches, clusters, progress)),
-        Some(_) => runtime.block_on(serve_clients(matches, clusters, progress)),
+        Some(_) => runtime.block_on(serve_clients(matches, clusters, Arc::new(connector), progress)),
     }
 }
 
@@ -144,7 +149,11 @@ async fn copy_to_cluster(
 /// Follows the source. It succeeds only with `--finish`.
 async fn follow<T: Target>(matches: &Matches, follower: &mut Follower<T>) -> Result<finish::Finished, Error> {
     if matches.is_on("finish") {
-        return finish::finish(follower, matches.is_on("fence")).await;
+        let options = finish::Options {
+            locks_out: matches.is_on("fence"),
+            allows_auth_bypass: matches.is_on("allow-auth-bypass"),
+        };
+        return finish::finish(follower, options).await;
     }
     follower.keeps_retrying = matches.is_on("standby");
     follower.resumes = true;
@@ -157,6 +166,7 @@ async fn follow<T: Target>(matches: &Matches, follower: &mut Follower<T>) -> Res
 async fn serve_clients(
     matches: &Matches,
     clusters: Sides<Cluster>,
+    connector: Connector,
     progress: SharedProgress,
 ) -> Result<String, CommandError> {
     if matches.is_on("fence") && !matches!(clusters.source.members[0].credentials(), Some((ROOT, _))) {
@@ -166,6 +176,7 @@ async fn serve_clients(
     startup::raise_open_file_limit();
     let options = switch::Options {
         clusters,
+        connector,
         listener: listener::config(matches).map_err(CommandError::Usage)?,
         state_dir: matches.text("state-dir").into(),
         has_certificate: matches.value("cert").is_some(),
@@ -176,12 +187,23 @@ async fn serve_clients(
     Ok(switch::serve(options, progress).await?)
 }
 
-async fn order_switch(matches: &Matches, name: &str) -> Result<String, CommandError> {
-    let side = [Side::Source, Side::Target].into_iter().find(|side| side.to_string() == name).ok_or_else(|| {
-        CommandError::Usage(format!("invalid value {name:?} for --switch-to: expected target or source"))
-    })?;
-    let order = Order { side, hold_timeout: flags::hold_timeout(matches)? };
-    Ok(control::command(Path::new(matches.text("state-dir")), &order).await?)
+async fn send_order(matches: &Matches) -> Result<String, CommandError> {
+    let parse = |name: &str| {
+        [Side::Source, Side::Target].into_iter().find(|side| side.to_string() == name).ok_or_else(|| {
+            CommandError::Usage(format!("invalid value {name:?} for --switch-to: expected target or source"))
+        })
+    };
+    let order = Order {
+        side: matches.value("switch-to").map(parse).transpose()?,
+        allows_direct_clients: matches.is_on("allow-direct-clients"),
+        allows_auth_bypass: matches.is_on("allow-auth-bypass"),
+        hold_timeout: flags::hold_timeout(matches)?,
+    };
+    match control::command(Path::new(matches.text("state-dir")), &order).await? {
+        Ok(text) => Ok(text + "\n"),
+        Err(report) if order.side.is_none() => Err(CommandError::Findings(report + "\n")),
+        Err(reason) => Err(CommandError::Failed(reason)),
+    }
 }
 
 fn open_directory(matches: &Matches) -> Result<Directory, CommandError> {
@@ -189,7 +211,7 @@ fn open_directory(matches: &Matches) -> Result<Directory, CommandError> {
     // An empty value, as from an unset shell variable, must not replace the recorded one.
     let is_set = |flag| matches.value(flag).is_some_and(|value| !value.is_empty());
     let given = GivenFlags { peer_urls: is_set("initial-advertise-peer-urls"), token: is_set("initial-cluster-token") };
-    Ok(Directory::new(&config, given, fencing(matches))?)
+    Ok(Directory::new(&config, given, fencing(matches), matches.is_on("in-clear"))?)
 }
 
 fn replay_options(matches: &Matches) -> replay::Options {
@@ -197,6 +219,8 @@ fn replay_options(matches: &Matches) -> replay::Options {
         is_finishing: matches.is_on("finish"),
         fencing: fencing(matches),
         copies_passwords: matches.is_on("copy-passwords"),
+        in_clear: matches.is_on("in-clear"),
+        has_keys: encryption(matches) != Encryption::default(),
         own_freezes: Vec::new(),
     }
 }

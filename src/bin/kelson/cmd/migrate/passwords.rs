@@ -8,17 +8,17 @@ use std::collections::BTreeMap;
 use std::io::Write;
 use std::os::fd::AsRawFd;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use kelson::config::Encryption;
 use kelson::internal::base::escape;
-use kelson::internal::storage::encryption;
+use kelson::internal::storage::encryption::{self, piped_keys};
 use kelson::internal::storage::etcd_snapshot::SnapshotReader;
 use kelson::internal::storage::fs::{Disk, encrypted};
-use kelson::proto::etcdserverpb as pb;
+use kelson::proto::{authpb, etcdserverpb as pb};
 
 use super::connection::Connection;
 use super::error::{Error, Result};
@@ -27,7 +27,7 @@ use crate::args::print_stderr;
 use crate::client::session::Source;
 
 /// The bcrypt hash of each user's password; empty for a user without a password.
-type Passwords = BTreeMap<String, Bytes>;
+pub type Passwords = BTreeMap<String, Bytes>;
 
 /// Describes how the passwords differ, with the next step; `None` if they are the same.
 pub async fn compare(source: &Connection, target: &Connection, should_copy: bool) -> Result<Option<String>> {
@@ -78,7 +78,7 @@ fn mismatched_passwords(source: &Passwords, target: &Passwords, login: Option<(&
 }
 
 /// Reads the password hashes on another thread, so that the download delays no other connection.
-async fn fetch_passwords(source: &Source) -> Result<Passwords> {
+pub async fn fetch_passwords(source: &Source) -> Result<Passwords> {
     let (sender, receiver) = tokio::sync::oneshot::channel();
     let owned = source.clone();
     let read = move || drop(sender.send(read_passwords(&owned).map_err(|error| error.to_string())));
@@ -97,11 +97,19 @@ async fn fetch_passwords(source: &Source) -> Result<Passwords> {
 
 /// Downloads a snapshot to an unnamed file, which the system removes even if the process is killed.
 fn read_passwords(source: &Source) -> Result<Passwords, Box<dyn std::error::Error>> {
-    let (disk, file) = (ephemeral_disk()?, tempfile::tempfile()?);
+    // A process can read only one piped key file without a warning that is meant for members.
+    static DISK: LazyLock<Result<Arc<dyn Disk>, String>> =
+        LazyLock::new(|| ephemeral_disk().map_err(|error| error.to_string()));
+    let disk = DISK.clone()?;
+    let file = tempfile::tempfile()?;
     let path = path_of(&file);
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(source.save(&*disk, &path))?;
-    let users = SnapshotReader::open_on(&*disk, &path)?.auth()?.users;
-    Ok(users.into_iter().map(|user| (String::from_utf8_lossy(&user.name).into_owned(), user.password)).collect())
+    Ok(by_name(SnapshotReader::open_on(&*disk, &path)?.auth()?.users))
+}
+
+/// Collects the password hashes of `users`.
+pub fn by_name(users: impl IntoIterator<Item = authpb::User>) -> Passwords {
+    users.into_iter().map(|user| (String::from_utf8_lossy(&user.name).into_owned(), user.password)).collect()
 }
 
 /// Encrypts with a random key that is not kept, because the cluster's data may be encrypted at
@@ -110,6 +118,7 @@ fn ephemeral_disk() -> Result<Arc<dyn Disk>, Box<dyn std::error::Error>> {
     let (reader, mut writer) = std::io::pipe()?;
     writer.write_all(BASE64_STANDARD.encode(encryption::random_bytes::<32>()).as_bytes())?;
     drop(writer);
+    piped_keys::cache_if_pipe(&path_of(&reader));
     Ok(encrypted::disk_for(&Encryption { key_file: Some(path_of(&reader)), ..Encryption::default() })?)
 }
 

@@ -1,9 +1,11 @@
 //! The interface between the replication loop and the copy that it maintains.
 
+use std::fmt::Display;
+
 use futures_util::future::BoxFuture;
 use kelson::proto::{Record, mvccpb};
 
-use super::connection::Connection;
+use super::connection::{Connection, MemberStatus};
 use super::error::{Error, Result};
 use super::progress::Progress;
 use super::verify::{Copies, Reader};
@@ -89,6 +91,22 @@ pub async fn require_not_ahead(source: &Connection, revision: i64) -> Result<i64
             source.endpoint()
         ))),
     }
+}
+
+/// Fails if `source` encrypts its data at rest, unless `copy` does too or may be plaintext.
+pub fn require_no_leak(
+    source: impl Display,
+    status: &MemberStatus,
+    copy: impl Display,
+    is_allowed: bool,
+) -> Result<()> {
+    if !status.is_encrypted || is_allowed {
+        return Ok(());
+    }
+    Err(Error::Fatal(format!(
+        "{source} encrypts its data, and {copy} would store a copy unencrypted: give that copy --encryption-key-file \
+         or --encryption-kms, or start kelson migrate with --in-clear"
+    )))
 }
 
 /// Returns the revision of an event.

@@ -91,12 +91,7 @@ impl Accounts {
     /// Removes from both sides what a lockout adds, because the other side is not meant to get it.
     pub fn ignore_lockout(source: &mut Self, target: &mut Self, fencing: Fencing) {
         let is_open = |side: &Self| !side.is_enabled || side.roles.contains_key(LOCKOUT_ROLE);
-        let applies = match fencing {
-            Fencing::Off => false,
-            // Earlier releases locked the source out without the marker role.
-            Fencing::Source => is_open(target),
-            Fencing::Target => is_open(source) && is_open(target),
-        };
+        let applies = fencing != Fencing::Off && is_open(source) && is_open(target);
         if !applies || source.users.keys().chain(target.users.keys()).any(|user| user != ROOT) {
             return;
         }

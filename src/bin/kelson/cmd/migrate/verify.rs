@@ -117,7 +117,7 @@ impl Reader {
     async fn range(&self, range: &pb::RangeRequest) -> Result<Option<pb::RangeResponse>> {
         match self {
             Self::Local(view) => view.range(range).map(Some).map_err(local_error),
-            Self::Member(member) => scan(member, member.kv().range(member.request(range.clone()))).await,
+            Self::Member(member) => scan(member, member.range(range.clone())).await,
         }
     }
 }

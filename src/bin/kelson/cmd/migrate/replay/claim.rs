@@ -6,7 +6,7 @@ use crate::args::print_stderr;
 use crate::cmd::migrate::connection::Connection;
 use crate::cmd::migrate::error::{Error, Result};
 use crate::cmd::migrate::follower::{REPORT_INTERVAL, Schedule, compacted_past_target};
-use crate::cmd::migrate::target::{Target, require_not_ahead};
+use crate::cmd::migrate::target::{Target, require_no_leak, require_not_ahead};
 use crate::cmd::migrate::users::Fencing;
 use crate::cmd::migrate::{cluster, fence, verify};
 
@@ -29,6 +29,16 @@ impl Replayer {
         let freezes = status.freezes();
         if freezes.iter().any(is_foreign) {
             return Err(Error::NeedsSnapshot(format!("{} was frozen by an earlier migration", self.cluster)));
+        }
+
+        let admits_encrypted = status.is_encrypted || self.options.in_clear;
+        require_no_leak(&self.source, &source_status, &self.cluster, admits_encrypted)?;
+        if self.options.has_keys && !admits_encrypted {
+            return Err(Error::Fatal(format!(
+                "{} does not encrypt its data, and the keys of this command apply only to --data-dir: give them to its \
+                 members, or add --in-clear",
+                self.cluster
+            )));
         }
 
         let is_replica = self.member().is_replicator;
@@ -108,11 +118,10 @@ impl Replayer {
             return Err(Error::Unavailable(format!("{cluster} stays frozen until it is in replica mode")));
         }
         if !is_protected {
-            let exposure = fence::exposure_warning(self.member()).await?;
             return Err(Error::Fatal(format!(
                 "{cluster} stays frozen and does not follow, because nothing else would keep clients from writing to \
                  it; that takes --fence and a cluster without users. Stop it, because it still serves reads and \
-                 keep-alives.{exposure} For a way back, restore it from a new snapshot"
+                 keep-alives. For a way back, restore it from a new snapshot"
             )));
         }
         if self.keeper.is_some() {

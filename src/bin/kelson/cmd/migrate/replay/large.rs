@@ -15,7 +15,7 @@ pub async fn ended_lease(target: &Connection, events: &[mvccpb::Event]) -> Resul
         return Ok(None);
     }
     let first = pb::RangeRequest { key: Bytes::copy_from_slice(key_of(&events[0])), ..Default::default() };
-    let found = target.call(target.kv().range(target.request(first))).await?;
+    let found = target.call(target.range(first)).await?;
     let Some(id) = found.kvs.first().map(Record::lease).filter(|id| *id != 0) else { return Ok(None) };
     let mut keys = leases::keys_of(target, id).await?;
     keys.sort_unstable();
@@ -37,7 +37,7 @@ pub async fn with_ranges(target: &Connection, events: &[mvccpb::Event]) -> Resul
         let count =
             pb::RangeRequest { key: key.clone(), range_end: range_end.clone(), count_only: true, ..Default::default() };
         let has_put = txn::puts(events).any(|put| (&key[..]..&range_end[..]).contains(&put.key()));
-        if !has_put && target.call(target.kv().range(target.request(count))).await?.count == run.len() as i64 {
+        if !has_put && target.call(target.range(count)).await?.count == run.len() as i64 {
             ops.push(Op::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv: false }));
         } else {
             let (front, back) = run.split_at(run.len() / 2);

@@ -51,6 +51,10 @@ pub struct Options {
     pub fencing: Fencing,
     /// `--copy-passwords`.
     pub copies_passwords: bool,
+    /// `--in-clear`.
+    pub in_clear: bool,
+    /// True if the command was given encryption keys, which only a directory can use.
+    pub has_keys: bool,
     /// The freezes that this process may lift, because its switches have set them.
     pub own_freezes: Vec<u32>,
 }
@@ -153,6 +157,11 @@ impl Replayer {
         Ok(())
     }
 
+    /// Returns true if the target's leases would expire without this process.
+    pub fn keeps_leases(&self) -> bool {
+        self.keeper.is_some()
+    }
+
     /// Stops renewing the leases of a target that is no longer a copy.
     pub fn release_leases(&mut self) {
         self.keeper = None;
@@ -162,6 +171,43 @@ impl Replayer {
     pub fn reset(&mut self) {
         let fresh = Self::new(self.source.clone(), self.cluster.clone(), self.options.clone(), self.keeper.take());
         *self = Self { unanswered: std::mem::take(&mut self.unanswered), ..fresh };
+    }
+
+    /// Like [`Target::check_users`], but leaves out the passwords that a switch would copy.
+    pub async fn preview_users(&mut self, source: &Connection) -> Result<()> {
+        self.compare_users(source, !self.options.copies_passwords).await
+    }
+
+    async fn compare_users(&mut self, source: &Connection, with_passwords: bool) -> Result<()> {
+        let target = self.member();
+        // Comparing passwords takes as long as two snapshots.
+        if let Some((at_source, at_target)) = &self.equal_accounts
+            && try_join(at_source.are_current(source), at_target.are_current(target)).await? == (true, true)
+        {
+            return Ok(());
+        }
+        let mut accounts = try_join(Accounts::read(source), Accounts::read(target)).await?;
+        let (mut at_source, mut at_target) = accounts.clone();
+        Accounts::ignore_lockout(&mut at_source, &mut at_target, self.options.fencing);
+        let differences = at_source.differences(&at_target);
+        let problem = if !differences.is_empty() {
+            Some(format!("{}. Make the same changes on the target, and try again", format_differences(&differences)))
+        } else if with_passwords && at_source.has_users() {
+            passwords::compare(source, target, self.options.copies_passwords).await?
+        } else {
+            None
+        };
+        if let Some(problem) = problem {
+            return Err(Error::Fatal(format!(
+                "{} has everything up to revision {}, but users or roles have changed since its snapshot: {problem}",
+                self.cluster, self.revision
+            )));
+        }
+        if self.options.copies_passwords {
+            accounts.1.revision = fence::auth_state(target).await?.1;
+        }
+        self.equal_accounts = with_passwords.then_some(accounts);
+        Ok(())
     }
 
     async fn check_revision(&self) -> Result<()> {
@@ -347,9 +393,9 @@ impl Target for Replayer {
         synced
     }
 
-    async fn poll(&mut self, _: &Connection, _: &Progress) -> Result<u64> {
+    async fn poll(&mut self, _: &Connection, progress: &Progress) -> Result<u64> {
         self.check_revision().await?;
-        let status = self.member().status().await?;
+        let status = self.member().exchange_status(Some(progress.source_revision)).await?;
         if (status.is_replica == Some(true)) != self.member().is_replicator {
             return Err(Error::Unavailable(format!("the replica mode of {} has changed", self.cluster)));
         }
@@ -360,35 +406,7 @@ impl Target for Replayer {
     }
 
     async fn check_users(&mut self, source: &Connection) -> Result<()> {
-        let target = self.member();
-        // Comparing passwords takes as long as two snapshots.
-        if let Some((at_source, at_target)) = &self.equal_accounts
-            && try_join(at_source.are_current(source), at_target.are_current(target)).await? == (true, true)
-        {
-            return Ok(());
-        }
-        let mut accounts = try_join(Accounts::read(source), Accounts::read(target)).await?;
-        let (mut at_source, mut at_target) = accounts.clone();
-        Accounts::ignore_lockout(&mut at_source, &mut at_target, self.options.fencing);
-        let differences = at_source.differences(&at_target);
-        let problem = if !differences.is_empty() {
-            Some(format!("{}. Make the same changes on the target, and try again", format_differences(&differences)))
-        } else if at_source.has_users() {
-            passwords::compare(source, target, self.options.copies_passwords).await?
-        } else {
-            None
-        };
-        if let Some(problem) = problem {
-            return Err(Error::Fatal(format!(
-                "{} has everything up to revision {}, but users or roles have changed since its snapshot: {problem}",
-                self.cluster, self.revision
-            )));
-        }
-        if self.options.copies_passwords {
-            accounts.1.revision = fence::auth_state(target).await?.1;
-        }
-        self.equal_accounts = Some(accounts);
-        Ok(())
+        self.compare_users(source, true).await
     }
 
     fn reader(&self) -> Reader {

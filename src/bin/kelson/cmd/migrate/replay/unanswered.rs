@@ -13,8 +13,7 @@ use kelson::internal::base::clock::Clock;
 use kelson::proto::mvccpb;
 
 use super::txn;
-use crate::client::session::Source;
-use crate::cmd::migrate::connection::Connection;
+use crate::cmd::migrate::connection::{Connection, Member};
 use crate::cmd::migrate::error::{Error, Result};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -27,7 +26,7 @@ const DELETION_DELAY_MAX: Duration = Duration::from_secs(120);
 pub struct Unanswered(Vec<Batch>);
 
 struct Batch {
-    member: Arc<Source>,
+    member: Arc<Member>,
     created: HashSet<Vec<u8>>,
     /// Started when the batch was sent.
     age: Clock,
@@ -82,7 +81,7 @@ impl Batch {
     }
 }
 
-async fn is_settled(member: &Arc<Source>) -> bool {
+async fn is_settled(member: &Arc<Member>) -> bool {
     match Connection::open(member.clone()).await {
         Ok(connection) => connection.revision().await.is_ok(),
         Err(_) => member.remote().dial().await.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused),
@@ -95,12 +94,17 @@ mod tests {
 
     use super::*;
     use crate::args::Matches;
+    use crate::client::session::Source;
 
     #[tokio::test]
     async fn deletion_waits_until_the_silent_member_has_exited() {
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let member = Source::new(&Matches::from_values([]), &silent.local_addr().unwrap().to_string()).unwrap();
-        let batch = Batch { member: Arc::new(member), created: [b"new".to_vec()].into(), age: Clock::system() };
+        let source = Source::new(&Matches::from_values([]), &silent.local_addr().unwrap().to_string()).unwrap();
+        let batch = Batch {
+            member: Arc::new(Member { source, tally: Arc::default() }),
+            created: [b"new".to_vec()].into(),
+            age: Clock::system(),
+        };
         let mut unanswered = Unanswered(vec![batch]);
         let deletion = |key: &[u8]| {
             let r#type = mvccpb::event::EventType::Delete.into();

@@ -74,7 +74,7 @@ pub async fn require_servable(member: &Connection, has_certificate: bool) -> Res
     };
     Err(Error::Fatal(format!(
         "{} names users by their certificates ({evidence}), and a proxy cannot forward those: omit --listen-addr, and \
-         end the migration with --finish --fence",
+         end the migration with --finish",
         member.endpoint()
     )))
 }

@@ -6,15 +6,14 @@ use std::time::Duration;
 
 use super::proxy::Proxy;
 use super::side::Side;
-use super::{active, streams};
+use super::streams;
 use crate::cmd::migrate::error::{Error, Result};
+use crate::cmd::migrate::fence;
 use crate::cmd::migrate::follower::{Feed, Follower, LAG_REVISIONS_MAX};
 use crate::cmd::migrate::replay::Replayer;
 use crate::cmd::migrate::replay::keeper::{self, Keeper};
 use crate::cmd::migrate::target::{LeaseCheck, Target};
 use crate::cmd::migrate::verify::Verified;
-use crate::cmd::migrate::{fence, finish};
-use crate::common::plural;
 
 /// Time for which the preparation waits for the slower members.
 const MEMBER_GRACE: Duration = Duration::from_secs(2);
@@ -26,8 +25,6 @@ pub struct Attempt {
     /// Keeps the old side's leases from running out while it is frozen. They would otherwise be
     /// revoked, at revisions of its own, as soon as it starts to follow.
     pub keeper: Keeper,
-    /// Further lines for the operator.
-    pub warnings: String,
     /// True once the freeze has been requested.
     pub may_be_frozen: bool,
     /// The step that is running, for the operator.
@@ -35,28 +32,25 @@ pub struct Attempt {
 }
 
 impl Attempt {
-    /// Does everything that takes time while clients are still served.
+    /// Compares both sides while clients are still served.
+    pub async fn compare(follower: &mut Follower<Replayer>, feed: &mut Feed) -> Result<Verified> {
+        follower.target.check_users(&feed.source).await?;
+        close_gap(follower, feed).await?;
+        follower.verify(feed).await
+    }
+
+    /// Does everything else that takes time. It renews all leases of the active side, so it comes
+    /// after the checks: a switch that is refused again and again must not keep dead clients' leases.
     pub async fn prepare(
         proxy: &Proxy,
         to: Side,
-        has_certificate: bool,
+        verified: Verified,
         follower: &mut Follower<Replayer>,
         feed: &mut Feed,
     ) -> Result<Self> {
-        finish::require_data(&feed.source).await?;
-        follower.target.require_ready().await?;
-        active::require_servable(&feed.source, has_certificate).await?;
-        follower.target.check_users(&feed.source).await?;
-        close_gap(follower, feed).await?;
-        let verified = follower.verify(feed).await?;
-
         let members = follower.source.survey(MEMBER_GRACE).await?;
         let is_ordered = members.iter().all(|(_, status)| streams::has_ordered_progress(status.version()));
         proxy.backends[to.other()].has_ordered_progress.store(is_ordered, Ordering::Relaxed);
-        let warnings = match proxy.backends[to].absent_members(MEMBER_GRACE).await? {
-            0 => String::new(),
-            absent => format!("\nwarning: {} of the {to} did not respond.", plural(absent, "member")),
-        };
         proxy.backends[to].prepare(follower.target.member()).await?;
 
         let keeper = Keeper::start(follower.source.clone());
@@ -66,7 +60,7 @@ impl Attempt {
         follower.target.sync_leases(&feed.source, LeaseCheck::All).await?;
         close_gap(follower, feed).await?;
         follower.minimize_lag(feed).await?;
-        Ok(Self { verified, keeper, warnings, may_be_frozen: false, step: "" })
+        Ok(Self { verified, keeper, may_be_frozen: false, step: "" })
     }
 
     /// Holds the clients' calls, freezes the active side as `owner`, and proves that the other side

@@ -2,7 +2,6 @@
 //! needs about them.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
@@ -11,6 +10,7 @@ use crate::cmd::grpc_proxy::upstream::Upstream;
 use crate::cmd::migrate::cluster::Cluster;
 use crate::cmd::migrate::connection::Connection;
 use crate::cmd::migrate::error::Result;
+use crate::cmd::migrate::tally::{Call, Use};
 
 /// The headers that carry a token.
 pub const TOKEN_HEADERS: [&str; 2] = ["token", "authorization"];
@@ -40,9 +40,9 @@ impl Backend {
         }
     }
 
-    /// Returns the number of members that do not respond within `grace` of the first one.
-    pub async fn absent_members(&self, grace: Duration) -> Result<usize> {
-        Ok(self.cluster.members.len() - self.cluster.survey(grace).await?.len())
+    /// Counts a call that is about to be forwarded.
+    pub fn count(&self, kind: Use) -> Call {
+        self.cluster.tally().start(kind)
     }
 
     /// Reads with the token of `login` over the connection that the clients' calls will take. Its

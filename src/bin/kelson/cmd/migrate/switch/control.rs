@@ -1,5 +1,5 @@
-//! The Unix socket over which `--switch-to` reaches the running migration. Each connection carries
-//! one line of JSON in each direction. Only the socket's owner can connect.
+//! The Unix socket over which `--switch-to` and `--status` reach the running migration. Each
+//! connection carries one line of JSON in each direction. Only the socket's owner can connect.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -28,8 +28,12 @@ const CONNECTIONS_MAX: usize = 8;
 /// The operator's command.
 #[derive(Serialize, Deserialize)]
 pub struct Order {
-    /// The side that is to serve the clients.
-    pub side: Side,
+    /// The side that is to serve the clients; `None` for `--status`.
+    pub side: Option<Side>,
+    /// `--allow-direct-clients`.
+    pub allows_direct_clients: bool,
+    /// `--allow-auth-bypass`.
+    pub allows_auth_bypass: bool,
     /// The time after which a hold is abandoned.
     pub hold_timeout: Duration,
 }
@@ -47,10 +51,12 @@ impl Request {
         self.response.is_closed()
     }
 
-    /// Logs the outcome, and sends it if the operator is still waiting.
+    /// Logs the outcome of a switch. Sends any outcome if the operator is still waiting.
     pub fn respond(self, outcome: Result<String, String>) {
         let (Ok(text) | Err(text)) = &outcome;
-        print_stderr(text);
+        if self.order.side.is_some() {
+            print_stderr(text);
+        }
         drop(self.response.send(outcome));
     }
 }
@@ -92,23 +98,23 @@ async fn serve(mut stream: UnixStream, requests: mpsc::Sender<Request>) -> io::R
     }
 }
 
-/// `--switch-to`: sends `order` to the migration that runs in `dir`, and waits for the outcome.
-pub async fn command(dir: &Path, order: &Order) -> Result<String> {
+/// Sends `order` to the migration that runs in `dir`, and waits for the outcome. The inner error is a
+/// refusal.
+pub async fn command(dir: &Path, order: &Order) -> Result<Result<String, String>> {
     let mut stream = UnixStream::connect(dir.join(SOCKET_FILE)).await.map_err(|error| {
         Error::Fatal(format!("cannot reach a kelson migrate that runs with --state-dir {}: {error}", dir.display()))
     })?;
-    print_stderr("comparing both sides before the switch; clients are not affected yet");
+    print_stderr("checking both sides, which takes ten seconds or more; clients are not affected by that");
     let exchange = async {
         send(&mut stream, order).await?;
         receive::<Result<String, String>>(&mut stream).await
     };
-    let outcome = exchange.await.map_err(|error| {
+    exchange.await.map_err(|error| {
         Error::Fatal(format!(
             "the migration stopped before it responded ({error}), so either side may be the active one: start it \
              again, and repeat this command"
         ))
-    })?;
-    outcome.map(|text| text + "\n").map_err(Error::Fatal)
+    })
 }
 
 async fn send(stream: &mut UnixStream, message: &impl Serialize) -> io::Result<()> {

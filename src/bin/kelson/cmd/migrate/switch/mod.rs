@@ -3,7 +3,7 @@
 //!
 //! | Step of a switch | Old side | New side | After a kill, a restart |
 //! |---|---|---|---|
-//! | 1. Compare; record a freeze's owner | open | follows | serves the old side |
+//! | 1. Check; compare; record a freeze's owner | open | follows | serves the old side |
 //! | 2. Hold, drain, freeze, confirm | frozen | follows | lifts the freeze, and serves the old side |
 //! | 3. Record the new side | frozen | follows | continues at step 4 |
 //! | 4. Admit clients; release | frozen | open | repeats this step |
@@ -15,11 +15,13 @@
 mod active;
 mod attempt;
 mod backend;
+pub mod census;
 pub mod control;
 mod gate;
 mod proxy;
 mod record;
 pub mod side;
+mod status;
 mod streams;
 
 use std::path::PathBuf;
@@ -48,7 +50,7 @@ use crate::args::print_stderr;
 use crate::cmd::grpc_proxy::listener;
 use crate::process::signals;
 use attempt::Attempt;
-use control::Request;
+use control::{Order, Request};
 use proxy::Proxy;
 use record::StateDir;
 use side::{Side, Sides};
@@ -66,6 +68,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Options {
     /// `--from` and `--to`.
     pub clusters: Sides<Cluster>,
+    /// Reaches the members that those flags omit.
+    pub connector: census::Connector,
     /// The address and the TLS files of the listener.
     pub listener: Config,
     /// `--state-dir`.
@@ -178,6 +182,7 @@ impl Switch {
     /// Rejects a set-up that cannot work, before any client depends on it.
     async fn check_setup(&mut self) -> Result<()> {
         while let Err(error) = self.check_active().await {
+            self.refuse_waiting(&error);
             self.follower.prepare_retry(error)?;
             tokio::time::sleep(RETRY_DELAY).await;
         }
@@ -200,20 +205,26 @@ impl Switch {
     /// Follows the active side until there is a request to leave it.
     async fn follow(&mut self, request: &mut Option<Request>) -> Result<Feed> {
         let mut feed = self.follower.connect().await?;
-        while request.is_none() {
-            tokio::select! {
-                work = feed.next() => self.follower.handle(&mut feed, work).await?,
-                next = self.next_request() => *request = Some(next),
+        loop {
+            match request.as_ref().map(|request| &request.order) {
+                Some(Order { side: Some(_), .. }) => return Ok(feed),
+                Some(order) => {
+                    let report = self.status(&mut feed, order).await?;
+                    request.take().expect("the order belongs to it").respond(report);
+                }
+                None => tokio::select! {
+                    work = feed.next() => self.follower.handle(&mut feed, work).await?,
+                    next = self.next_request() => *request = Some(next),
+                },
             }
         }
-        Ok(feed)
     }
 
-    /// Waits for a request that changes the side. Cancelling this call loses nothing.
+    /// Waits for a request for the status or for the other side. Cancelling this call loses nothing.
     async fn next_request(&mut self) -> Request {
         loop {
             let request = self.requests.recv().await.expect("the control socket outlives the switch");
-            if request.order.side != self.state.record.active {
+            if request.order.side != Some(self.state.record.active) {
                 return request;
             }
             request.respond(Ok(format!("No switch is needed. {}", self.describe_active())));
@@ -222,10 +233,15 @@ impl Switch {
 
     /// Switches sides, or returns the error for which it did not. Fails if the process must exit.
     async fn switch(&mut self, mut feed: Feed, request: Request) -> Result<Option<Error>> {
-        let to = request.order.side;
+        let to = self.state.record.active.other();
         let prepared = async {
-            let attempt =
-                Attempt::prepare(&self.proxy, to, self.options.has_certificate, &mut self.follower, &mut feed).await?;
+            self.check_sides(&feed, &request.order).await?;
+            let verified = Attempt::compare(&mut self.follower, &mut feed).await?;
+            // A comparison can take minutes, so the clients are observed after it.
+            if !request.order.allows_direct_clients {
+                self.check_clients(&mut feed).await??;
+            }
+            let attempt = Attempt::prepare(&self.proxy, to, verified, &mut self.follower, &mut feed).await?;
             Ok((attempt, self.state.new_freeze()?))
         };
         let (mut attempt, owner) = match prepared.await {
@@ -274,9 +290,9 @@ impl Switch {
         );
         let (way_back, error) = match self.follower.connect().await {
             Ok(_) => (format!("The {} rejects clients' writes and follows, as the way back.", to.other()), None),
-            Err(error) => (format!("warning: {error}"), Some(error)),
+            Err(error) => (format!("There is no way back for now: {error}"), Some(error)),
         };
-        request.respond(Ok(format!("{summary}\n{way_back}{}", attempt.warnings)));
+        request.respond(Ok(format!("{summary}\n{way_back}")));
         Ok(error)
     }
 
@@ -287,6 +303,7 @@ impl Switch {
         let mut timeout = OPEN_TIMEOUT;
         while let Err(error) = self.try_release(member.take(), timeout).await {
             timeout = OPEN_TIMEOUT_MAX.min(2 * timeout);
+            self.refuse_waiting(&error);
             let Error::Unavailable(reason) = error else { return Err(error) };
             if warnings.take_due() {
                 print_stderr(&format!("cannot open the active side: {reason}; retrying"));
@@ -295,7 +312,7 @@ impl Switch {
         }
         // This also records changed endpoints. If it fails, a restart only repeats the opening.
         if let Err(error) = self.state.update(|record| record.is_opening = false) {
-            print_stderr(&format!("warning: {error}"));
+            print_stderr(&format!("{error}; the next start opens the active side again"));
         }
         let abandoned = self.state.record.freezes.clone();
         self.freeze_monitor = (!abandoned.is_empty())
@@ -334,8 +351,23 @@ impl Switch {
     }
 
     fn refuse(&self, request: Request, error: Error) -> Error {
-        request.respond(Err(format!("did not switch: {error}\n{}", self.describe_active())));
+        self.respond_with_error(request, &error);
         error
+    }
+
+    /// Responds to the operator while the active side is unavailable, which can last.
+    fn refuse_waiting(&mut self, error: &Error) {
+        while let Ok(request) = self.requests.try_recv() {
+            self.respond_with_error(request, error);
+        }
+    }
+
+    fn respond_with_error(&self, request: Request, error: &Error) {
+        let outcome = match request.order.side {
+            Some(_) => Err(format!("did not switch: {error}\n{}", self.describe_active())),
+            None => self.status_after(error),
+        };
+        request.respond(outcome);
     }
 
     /// Reports why the other side does not follow, and returns the pause before the next try.
@@ -378,10 +410,15 @@ impl Switch {
             }
             Ok::<_, Error>(())
         };
-        if let Err(error) = freeze.await {
-            print_stderr(&format!("warning: cannot check the {}: {error}", active.other()));
+        match freeze.await {
+            Err(error) if self.follower.target.keeps_leases() => Err(Error::Fatal(format!(
+                "stopped without freezing the {} ({error}). To keep it as a copy, start this command again before a \
+                 lease expires there",
+                active.other()
+            ))),
+            // A replica lets no lease expire.
+            _ => Ok(summary),
         }
-        Ok(summary)
     }
 
     fn active(&self) -> &Cluster {

@@ -27,6 +27,7 @@ use crate::cmd::grpc_proxy::advertise::{self, Advertisement};
 use crate::cmd::grpc_proxy::listener::{health_response, is_grpc, text_response};
 use crate::cmd::migrate::cluster::Cluster;
 use crate::cmd::migrate::connection::within;
+use crate::cmd::migrate::tally::Use;
 
 /// Memory for the calls that are held or wait for a response.
 const BUDGET_BYTES: usize = 512 << 20;
@@ -171,7 +172,20 @@ impl Proxy {
     async fn forward(&self, side: Side, mut parts: Parts, body: Body) -> Response<Body> {
         let backend = &self.backends[side];
         backend.defuse_foreign_token(&mut parts.headers).await;
-        backend.upstream.forward(Request::from_parts(parts, body)).await.unwrap_or_else(Status::into_http)
+        let kind = parts.uri.path().rsplit_once('/').and_then(|(service, method)| Use::of(service, method));
+        let call = kind.map(|kind| backend.count(kind));
+        let response =
+            backend.upstream.forward(Request::from_parts(parts, body)).await.unwrap_or_else(Status::into_http);
+        if !kind.is_some_and(Use::stays_open) || has_ended(&response) {
+            return response;
+        }
+        // The call lasts as long as the body of its response.
+        response.map(|body| {
+            Body::new(body.map_frame(move |frame| {
+                let _in_flight = &call;
+                frame
+            }))
+        })
     }
 
     async fn read_message(&self, mut body: Body) -> Result<(Bytes, SemaphorePermit<'_>), Status> {
@@ -208,7 +222,10 @@ impl Proxy {
 
     async fn health_error(&self) -> Option<String> {
         match tokio::time::timeout(HEALTH_HOLD_MAX, self.gate.admit(false)).await {
-            Ok(pass) => self.backends[pass.side].upstream.health_error().await,
+            Ok(pass) => {
+                let _call = self.backends[pass.side].count(Use::Read);
+                self.backends[pass.side].upstream.health_error().await
+            }
             Err(_) => Some("calls are held until a cluster is ready".to_owned()),
         }
     }

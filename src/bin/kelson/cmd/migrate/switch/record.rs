@@ -12,7 +12,7 @@
 
 use std::fs::{DirBuilder, File, TryLockError};
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use kelson::internal::storage::encryption::random_bytes;
@@ -67,7 +67,8 @@ impl StateDir {
         let missing = dir.ancestors().take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists()).count();
         DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failure)?;
         dir.ancestors().take(missing).try_for_each(|dir| RealDisk.sync_dir(fs::parent_of(dir))).map_err(failure)?;
-        let lock = File::create(dir.join("lock")).map_err(failure)?;
+        let lock = File::options().write(true).create(true).truncate(true).mode(0o600).open(dir.join("lock"));
+        let lock = lock.map_err(failure)?;
         lock.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => failure(io::Error::other("another kelson migrate is using it")),
             TryLockError::Error(error) => failure(error),
