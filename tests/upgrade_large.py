@@ -352,7 +352,7 @@ class Cluster(upgrade.Cluster):
         self.etcdctl(self.members[:1], "endpoint", "health", "--cluster")
         self.wait_for_backups()
         snapshot = self.root / "before-upgrade.db"
-        self.etcdctl(self.members[:1], "snapshot", "save", snapshot)
+        self.etcdctl(self.members[:1], "snapshot", "save", snapshot, "--in-clear")
         output = run(self.programs["former"], "snapshot", "status", snapshot, "--write-out=json")
         # With a large file, the output also has progress lines.
         status = json.loads(output[output.index("{") : output.rindex("}") + 1])

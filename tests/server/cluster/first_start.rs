@@ -267,7 +267,7 @@ async fn backups_forbid_a_bootstrap_but_not_a_late_initial_member() {
     let other = |flag: &str| Member::new(KELSON, root.path(), "other").with_flags(&[flag]);
     assert!(other(&flag).start_failure().await.contains("the backup location holds the timeline"));
     let unreadable = format!("--backup-dir={}", root.path().join("a.log").display());
-    assert!(other(&unreadable).start_failure().await.contains("the backup location cannot be read"));
+    assert!(other(&unreadable).start_failure().await.contains("is not a directory"));
     let mut healing = other(&flag).with_flags(&["--self-heal"]);
     healing.start_alone();
     await_log(&healing, "the backup location holds the timeline").await;

@@ -125,7 +125,8 @@ fn errors_name_the_flag_or_argument() {
 #[test]
 fn only_own_duration_flags_accept_days() {
     let retention_hours = |args: &[&str], variable: &str| {
-        let environment = [("KELSON_BACKUP_RETENTION".into(), variable.into())];
+        let environment =
+            [("KELSON_BACKUP_RETENTION".into(), variable.into()), ("KELSON_BACKUP_DIR".into(), "b".into())];
         match Config::from_args(args.iter().map(OsString::from), environment).unwrap() {
             Parsed::Run { config, .. } => config.backup.retention.as_secs() / 3600,
             other => panic!("{other:?}"),
@@ -135,7 +136,7 @@ fn only_own_duration_flags_accept_days() {
     assert_eq!(retention_hours(&[], "1.5d"), 36);
     let file = tempfile::NamedTempFile::new().unwrap();
     for value in ["3d", "259200000000000"] {
-        fs::write(&file, format!("backup-retention: {value}")).unwrap();
+        fs::write(&file, format!("backup-dir: b\nbackup-retention: {value}")).unwrap();
         assert_eq!(retention_hours(&["--config-file", file.path().to_str().unwrap()], ""), 72);
     }
     assert!(run("check-config --backup-retention=1w").2.contains("such as 30s, 1h30m or 7d"));

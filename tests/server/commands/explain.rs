@@ -382,7 +382,10 @@ async fn uneven_protections_are_problems_and_a_quorum_loss_is_one() {
     let flags = [("encryption-key-file", "keys"), ("backup-dir", "backups")]
         .map(|(flag, name)| format!("--{flag}={}", root.join(name).display()));
     let member = |name| Member::new(KELSON, root, name).with_flags(&["--self-heal"]);
-    let mut members = [member("a").with_flags(&flags), member("b"), member("c")];
+    std::fs::write(root.join("no-keys"), "none").unwrap();
+    let plaintext = [format!("--encryption-key-file={}", root.join("no-keys").display())];
+    let mut members =
+        [member("a").with_flags(&flags), member("b").with_flags(&plaintext), member("c").with_flags(&plaintext)];
     start_all(&mut members).await;
     let endpoint = members[0].client_url.clone();
     let explain = || run_kelson("explain", &endpoint, &["--time=10ms"]).0;

@@ -50,5 +50,3 @@ export function downSince(id) {
   if (time === null) return 'no response since the serving member started';
   return time ? `down since ${timestamp(time)} (${age(Date.now() / 1000 - time)})` : null;
 }
-
-addEventListener('logout', () => at('findings').replaceChildren());
