@@ -60,8 +60,13 @@ const INTERVALS_MAX: u64 = 2;
 /// Fails if `--backup-url` is invalid or the environment lacks a required setting.
 pub fn configured_store(config: &Config) -> Result<Option<Arc<dyn BackupStore>>, String> {
     let Backup { dir, url, .. } = &config.backup;
+    // The member would see no backups there, and create an empty cluster.
+    let last_part = dir.as_deref().unwrap_or(Path::new(url)).file_name().and_then(|name| name.to_str());
+    if let Some(name) = last_part.filter(|name| parse_timeline(name).is_some()) {
+        return Err(format!("the backup location ends in the timeline {name}; to restore that, use --restore-from"));
+    }
     if !url.is_empty() {
-        return open_url(url, config.disk_reserve).map(Some);
+        return open_url(url, config.disk_reserve).map(Some).map_err(|reason| format!("--backup-url {reason}"));
     }
     Ok(dir.as_ref().map(|dir| Arc::new(DirectoryStore::new(dir, config.disk_reserve)) as _))
 }

@@ -184,7 +184,7 @@ fn check_complete(catalog: &Catalog, restored: &RestoredState, target: RestorePo
             (RestorePoint::Newest, Ordering::Greater) => {
                 return Err(format!(
                     "the newest timeline, {}, has no base backup. To restore the state from before it, append /{} to \
-                     the location",
+                     the location in --from or --restore-from",
                     timeline.name, restored.timeline
                 ));
             }
@@ -192,7 +192,7 @@ fn check_complete(catalog: &Catalog, restored: &RestoredState, target: RestorePo
             (RestorePoint::Newest, Ordering::Less) if timeline.revision() > revision => {
                 return Err(format!(
                     "the newest timeline, {}, ends at revision {revision}, but the earlier timeline {} reaches revision \
-                     {}. Choose one, and append its name to the location",
+                     {}. Choose one, and append its name to the location in --from or --restore-from",
                     restored.timeline,
                     timeline.name,
                     timeline.revision()

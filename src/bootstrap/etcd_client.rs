@@ -14,10 +14,11 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
-use crate::api::grpc::maintenance::UNLESS_ENCRYPTED;
+use crate::api::grpc::maintenance::{ENCRYPTED_MESSAGE, UNLESS_ENCRYPTED};
 use crate::config::endpoint::Target;
 use crate::config::{Config, Url};
 use crate::proto::etcdserverpb as pb;
+use crate::raft::guards::encryption;
 use crate::raft::transport::{self, Io};
 use crate::storage::fs::Disk;
 use crate::tls::Dialer;
@@ -146,7 +147,12 @@ impl EtcdClient {
             request.metadata_mut().insert(UNLESS_ENCRYPTED, MetadataValue::from_static("true"));
         }
         let mut client = MaintenanceClient::new(channel.clone()).max_decoding_message_size(CHUNK_BYTES_MAX);
-        let mut chunks = client.snapshot(request).await?.into_inner();
+        // The member's own advice includes `--in-clear`, which only the commands have.
+        let advise = |status: Status| match status.message() {
+            ENCRYPTED_MESSAGE => Status::failed_precondition(encryption::describe("the source encrypts its data")),
+            _ => status,
+        };
+        let mut chunks = client.snapshot(request).await.map_err(advise)?.into_inner();
         let cannot_write = |error: io::Error| Status::internal(format!("cannot write {}: {error}", path.display()));
         let (file, mut offset) = (disk.create_sequential(path).map_err(cannot_write)?, 0);
         while let Some(chunk) = chunks.message().await? {

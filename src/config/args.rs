@@ -75,7 +75,7 @@ impl Config {
     fn parse_input(args: Vec<OsString>, raw_env: &[(OsString, OsString)]) -> Result<Parsed, Error> {
         let env: Vec<_> = raw_env.iter().filter_map(|(name, value)| filter_variable(name, value)).collect();
         let mut builder = ConfigBuilder::default();
-        let mut config_file = None;
+        let mut config_files = BTreeSet::new();
         let mut deferred = BTreeMap::new();
         let args = split_args(args)?;
         for arg in args.iter().cloned() {
@@ -86,13 +86,13 @@ impl Config {
                         return Ok(Parsed::Print(help::version()));
                     }
                 }
-                (CONFIG_FILE, value) => config_file = value.filter(|path| !path.is_empty()),
+                (CONFIG_FILE, value) => config_files.extend(value),
                 (name, value) if DEFERRED_FLAGS.contains(&name) => drop(deferred.insert(name.to_owned(), value)),
                 (name, value) => set_from_args(&mut builder, name, value)?,
             }
         }
-        let from_env = || env.iter().find(|(name, _)| name == CONFIG_FILE_VARIABLE).map(|(_, value)| value.clone());
-        let config_file = config_file.or_else(from_env).filter(|path| !path.is_empty());
+        config_files.extend(env.iter().filter(|(name, _)| name == CONFIG_FILE_VARIABLE).map(|(_, path)| path.clone()));
+        let config_file = only_file(config_files)?;
         if let Some(path) = &config_file {
             characters::check_path("--config-file", path).map_err(Error::Invalid)?;
             let ignored = std::mem::replace(&mut builder, file::read(Path::new(&path)).map_err(Error::Invalid)?);
@@ -139,6 +139,20 @@ impl Config {
         config.initial_refusal = config.initial_refusal.map(explain);
         warnings.extend(notes);
         Ok(Parsed::Run { config: Box::new(config), warnings, given })
+    }
+}
+
+/// Returns the configuration file among `paths`. etcd reads one, and ignores the settings of the others.
+fn only_file(paths: BTreeSet<String>) -> Result<Option<String>, Error> {
+    let mut paths = paths.into_iter().filter(|path| !path.is_empty());
+    let first = paths.next();
+    let location = |path: &String| Path::new(path).canonicalize().unwrap_or_else(|_| path.into());
+    match (&first, paths.find(|path| Some(location(path)) != first.as_ref().map(location))) {
+        (Some(first), Some(other)) => Err(Error::Invalid(format!(
+            "--config-file and {CONFIG_FILE_VARIABLE} name both {first} and {other}, but only one file is read: \
+             merge them, and name that file once"
+        ))),
+        _ => Ok(first),
     }
 }
 

@@ -42,7 +42,7 @@ pub enum Error {
         reason: String,
     },
     /// The backup location is invalid.
-    #[error("--backup-url {0}")]
+    #[error("{0}")]
     Backup(String),
     /// Discovery of a new cluster's members failed.
     #[error("{0}")]

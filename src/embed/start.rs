@@ -151,6 +151,9 @@ impl Start {
                 self.recover(Purpose::Rejoin, overrides).await?
             }
         };
+        if let Some(store) = &self.backups {
+            backup::volume::check_new_bucket(&self.config, store).await.map_err(Error::Backup)?;
+        }
         Ok(Some(Opened { storage: self.apply_force_flag(storage, overrides).await?, first }))
     }
 

@@ -145,17 +145,12 @@ pub(super) fn stage_own_backup(config: &Config, staging: &Staging) -> Result<(),
         backups,
     };
     tracing::warn!(from = location, "this member has no data; restoring its newest backup");
-    let check = |&Meta { revision, .. }: &Meta, voters: &[Vec<String>]| match job.backups_revision()? {
-        _ if voters.len() > 1 => Err(format!(
-            "the backups come from a cluster of {} voters, which may still have its data. Replace this member in that \
-             cluster, or use --restore-from",
-            voters.len()
+    let check = |_: &Meta, voters: &[Vec<String>]| match voters.len() {
+        0 | 1 => Ok(()),
+        count => Err(format!(
+            "the backups come from a cluster of {count} voters, which may still have its data. Replace this member in \
+             that cluster, or use --restore-from"
         )),
-        highest if highest > revision => Err(format!(
-            "the newest timeline ends at revision {revision}, but an earlier one reaches {highest}. Choose with \
-             --restore-from and --restore-at"
-        )),
-        _ => Ok(()),
     };
     let restored = job.restore_backups(&location, check);
     job.finish(&restored.map_err(|reason| format!("--restore-when-empty: {location}: {reason}"))?)

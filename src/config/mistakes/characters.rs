@@ -29,6 +29,16 @@ fn describe(what: &str, value: &str) -> Option<String> {
     stray_character(value).map(|character| format!("{what} \"{}\" has {character}", excerpt(value)))
 }
 
+/// Returns the flag or variable that `word` would set on its own.
+fn setting_in(word: &str) -> Option<&str> {
+    let name = word.split('=').next()?;
+    let is_setting = match name.strip_prefix("--") {
+        Some(flag) => flags::find(flag).is_some() || flag == "config-file",
+        None => name != word && flags::all().any(|flag| flag.env_var() == name),
+    };
+    is_setting.then_some(name)
+}
+
 /// Fails if a value selects another location than intended, or hides a flag.
 /// Returns a note for each other mistake, because etcd accepts them.
 pub(in crate::config) fn check_values(builder: &ConfigBuilder) -> Result<Vec<String>, String> {
@@ -39,8 +49,12 @@ pub(in crate::config) fn check_values(builder: &ConfigBuilder) -> Result<Vec<Str
             return Err("--backup-dir takes a directory; pass a URL with --backup-url".to_owned());
         }
         // An unset shell variable makes a flag take the next flag as its value.
-        if let Some(flag) = value.strip_prefix("--").and_then(|rest| flags::find(rest.split('=').next()?)) {
-            return Err(format!("--{name} has no value, and takes --{} for it", flag.name));
+        if let Some(flag) = setting_in(value).filter(|setting| setting.starts_with("--")) {
+            return Err(format!("--{name} has no value, and takes {flag} for it"));
+        }
+        // Misplaced quotes, or a missing dash in a YAML list, join several settings into one value.
+        if let Some(setting) = value.split_whitespace().skip(1).find_map(setting_in) {
+            return Err(format!("the value of --{name} contains {setting}; pass each setting on its own"));
         }
         let Some(character) = stray_character(value) else { continue };
         if LOCATIONS.contains(name) || flags::find(name).is_some_and(|flag| matches!(flag.kind, Kind::Path(_))) {

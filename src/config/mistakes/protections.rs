@@ -12,7 +12,7 @@ use crate::config::builder::ConfigBuilder;
 use crate::config::flag::Flag;
 use crate::config::go_parse::parse_bool;
 use crate::config::text::letters;
-use crate::config::{AuditLog, Backup, flags};
+use crate::config::{AuditLog, Backup, Config, flags};
 
 /// A feature that is off by default.
 pub(in crate::config) struct Protection {
@@ -61,7 +61,9 @@ static PROTECTIONS: [Protection; 17] = [
 ];
 
 /// Other names for a switch, in the form of [`letters`].
-const SYNONYMS: [(&str, &str); 6] = [
+const SYNONYMS: [(&str, &str); 8] = [
+    ("clientca", "trusted-ca-file"),
+    ("peerca", "peer-trusted-ca-file"),
     ("encryption", "encryption-key-file"),
     ("encryptionkey", "encryption-key-file"),
     ("kmsendpoint", "encryption-kms"),
@@ -72,7 +74,7 @@ const SYNONYMS: [(&str, &str); 6] = [
 
 /// Other names for a TLS switch, which may follow `client` or `peer`, with the flag of each side.
 const TLS_SYNONYMS: [(&[&str], &str, &str); 5] = [
-    (&["trustedcafile", "trustedca", "cafile"], "trusted-ca-file", "peer-trusted-ca-file"),
+    (&["trustedcafile", "trustedca", "trustedcacert", "cafile"], "trusted-ca-file", "peer-trusted-ca-file"),
     (&["certauth", "clientauth", "clientcertauth", "certauthentication"], "client-cert-auth", "peer-client-cert-auth"),
     (&["crlfile", "crl"], "client-crl-file", "peer-crl-file"),
     (&["allowedcn", "certallowedcn"], "client-cert-allowed-cn", "peer-cert-allowed-cn"),
@@ -133,6 +135,8 @@ impl Switch {
         let name = letters(name).replace("transportsecurity", "");
         let prefixes = ["etcd", "kelson", "cfg", "experimental", "enable"];
         let name = prefixes.iter().fold(name.as_str(), |name, prefix| name.strip_prefix(prefix).unwrap_or(name));
+        // Two of etcd's own names begin with this word.
+        let name = name.strip_prefix("tls").filter(|rest| !rest.ends_with("version")).unwrap_or(name);
         let (edits, nearest, flag) = SPELLINGS
             .iter()
             .map(|(known, flag)| (osa_distance(name, known), known, flag))
@@ -145,7 +149,7 @@ impl Switch {
         let variant = starts.filter(|(start, _)| is_variant(name, start)).find_map(|(_, flag)| Self::named(flag));
         let is_typo = edits + usize::from(is_shared) <= nearest.len() / LETTERS_PER_TYPO;
         // Plaintext on a disk cannot be taken back, so every guess at encryption counts.
-        let is_encryption = !is_shared && name.starts_with("encrypt");
+        let is_encryption = !is_shared && (name.contains("encrypt") || name.starts_with("kms"));
         variant
             .or_else(|| is_typo.then(|| Self::named(flag)).flatten())
             .or_else(|| is_encryption.then(|| Self::named(ENCRYPTION.switches[0])).flatten())
@@ -218,7 +222,15 @@ impl Protection {
 pub(in crate::config) fn check_flag(builder: &mut ConfigBuilder, name: &str, value: &str, has_file: bool) {
     let Some(switch) = Switch::named(name) else { return };
     let subject = format!("--{name}");
-    if value.is_empty() {
+    let Config { client_tls, peer_tls, .. } = &builder.config;
+    let lacks_ca = match switch.flag.name {
+        "trusted-ca-file" => client_tls.cert_file.is_some(),
+        "peer-trusted-ca-file" => peer_tls.cert_file.is_some(),
+        _ => false,
+    };
+    if value.is_empty() && lacks_ca {
+        switch.require(builder, &format!("{subject} is empty"), "give it a value, or remove it");
+    } else if value.is_empty() {
         switch.check_empty(builder, &subject);
     } else if has_file {
         switch.check_beside_file(builder, &subject, value);

@@ -2,6 +2,7 @@
 //! include values, because container images pass passwords in such variables.
 
 use std::ffi::OsString;
+use std::path::Path;
 
 use strsim::osa_distance;
 
@@ -11,6 +12,9 @@ use crate::config::builder::ConfigBuilder;
 use crate::config::flag::Flag;
 use crate::config::flags;
 use crate::config::text::{excerpt, letters, stray_character};
+
+/// Names that may stand for `--config-file`, in the form of [`letters`].
+const CONFIG_FILE_NAMES: [&str; 4] = ["config", "configfile", "configpath", "conffile"];
 
 /// Returns true for the variables that Kubernetes injects for a Service such as `kelson-backup`.
 pub(in crate::config) fn is_service_link(name: &str, value: &str) -> bool {
@@ -92,16 +96,20 @@ pub(in crate::config) fn check(builder: &mut ConfigBuilder, env: &[(OsString, Os
     }
 }
 
-/// Rejects a name with a stray character, and `KELSON_` before one of etcd's settings that restrict
-/// access or locate the configuration.
+/// Rejects a name with a stray character, `KELSON_` before one of etcd's settings that restrict
+/// access, and a configuration file under another name.
 fn check_other(builder: &mut ConfigBuilder, variable: &Variable) {
-    let setting = letters(&variable.setting);
+    let (setting, path) = (letters(&variable.setting), Path::new(&variable.value));
     let (expected, is_critical) = match flags::all().find(|flag| letters(flag.name) == setting) {
-        Some(flag) if !builder.is_given(flag.name) => (flag.env_var(), flags::is_security(flag)),
-        None if setting == "configfile" => ("ETCD_CONFIG_FILE".to_owned(), true),
+        Some(flag) if !builder.is_given(flag.name) => (flag.env_var(), flags::is_security(flag) && !variable.is_shared),
+        // Scripts use these names too, for a file of variables or one that may not exist.
+        None if CONFIG_FILE_NAMES.contains(&setting.as_str()) && !variable.is_for_client => {
+            let is_yaml = path.extension().is_some_and(|extension| extension == "yml" || extension == "yaml");
+            ("ETCD_CONFIG_FILE".to_owned(), !variable.is_shared || is_yaml && path.is_file())
+        }
         Some(_) | None => return,
     };
-    if stray_character(&variable.name).is_some() || is_critical && is_enabling(&variable.value) && !variable.is_shared {
+    if stray_character(&variable.name).is_some() || is_critical && is_enabling(&variable.value) {
         builder.reject(format!("{}: use {expected}, or unset it", variable.mistake()));
     }
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use test_support::authority::Authority;
-use test_support::bucket_server::BucketServer;
+use test_support::bucket_server::{BucketServer, Rejection};
 use test_support::member::{Member, initial_cluster};
 use test_support::wait::{WAIT_TIMEOUT, until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
@@ -68,6 +68,38 @@ async fn foreign_objects_do_not_stop_backups_or_restores() {
         let paths = store.paths();
         assert!(foreign.iter().all(|path| paths.contains(path)) && paths.iter().all(|path| path.starts_with(root)));
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rejected_bucket_stops_a_start_only_until_its_first_use() {
+    let store = BucketServer::start(1);
+    let missing = || Some(Rejection { method: "GET", text: "list-type", status: "404 Not Found", count: usize::MAX });
+    let mut member = Member::temporary(KELSON, "m").started().await;
+    member.stop().await;
+    member.environment = s3(&store.url, &[]);
+    member.prepare = Box::new(|command| {
+        command.arg("--backup-url=s3://b");
+    });
+    store.reject(missing());
+    member.restart();
+    let (code, log) = member.wait_for_exit().await;
+    assert!(code == Some(1) && log.contains("the new bucket cannot be listed"), "{log}");
+
+    for rejection in [None, missing()] {
+        store.reject(rejection);
+        member.restart();
+        member.ready().await;
+        member.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn timeline_is_rejected_as_a_backup_location() {
+    let timeline = BASE.split_once('/').unwrap().0;
+    let scratch = tempfile::tempdir().unwrap();
+    let flag = format!("--backup-dir={}/{timeline}/", scratch.path().display());
+    let log = Member::temporary(KELSON, "m").with_flags(&[flag]).start_failure().await;
+    assert!(log.contains("use --restore-from"), "{log}");
 }
 
 /// The mock has neither S3's nor Google's endpoint for bulk deletes.

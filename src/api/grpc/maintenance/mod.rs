@@ -43,7 +43,7 @@ pub const ENCRYPTED: &str = "kelson-encrypted";
 /// snapshot. etcd ignores the key.
 pub const UNLESS_ENCRYPTED: &str = "kelson-unless-encrypted";
 /// Error message for a request rejected because of [`UNLESS_ENCRYPTED`].
-const ENCRYPTED_MESSAGE: &str = "the member's data is encrypted: pass --encryption-key-file or --encryption-kms to \
+pub const ENCRYPTED_MESSAGE: &str = "the member's data is encrypted: pass --encryption-key-file or --encryption-kms to \
      encrypt the snapshot, or --in-clear to save it unencrypted";
 
 /// Maximum number of queued hash requests. One hash is computed at a time.

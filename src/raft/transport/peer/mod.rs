@@ -108,6 +108,7 @@ pub struct Peer {
     pub is_out_of_space: AtomicBool,
     is_disk_hung: AtomicBool,
     is_encrypted: AtomicBool,
+    was_unencrypted: AtomicBool,
     /// Transfers that have broken off since the peer last caught up.
     broken_transfers: AtomicU64,
     /// See [`Peers::watch_new_peers`].
@@ -158,6 +159,7 @@ impl Peer {
             is_out_of_space: AtomicBool::new(false),
             is_disk_hung: AtomicBool::new(false),
             is_encrypted: AtomicBool::new(false),
+            was_unencrypted: AtomicBool::new(false),
             broken_transfers: AtomicU64::new(0),
             peer_added: peers.peer_added.clone(),
         }
@@ -252,6 +254,7 @@ impl Peer {
         let origin = Origin::from_wire(&response.origin);
         let has_changed = std::mem::replace(&mut *self.origin.lock(), origin) != origin;
         self.record_lineage(response.lineage.clone());
+        self.was_unencrypted.fetch_or(!response.is_encrypted, Ordering::AcqRel);
         self.is_encrypted.store(response.is_encrypted, Ordering::Release);
         if !self.has_other_origin() && !self.has_other_history() {
             self.acks.merge(&response.acknowledgements);
@@ -301,6 +304,11 @@ impl Peer {
     /// Returns true if the peer encrypts its data, as of the last handshake.
     pub fn is_encrypted(&self) -> bool {
         self.is_encrypted.load(Ordering::Acquire)
+    }
+
+    /// Returns true if some handshake since this member started has shown the peer without encryption.
+    pub fn was_unencrypted(&self) -> bool {
+        self.was_unencrypted.load(Ordering::Acquire)
     }
 
     /// Returns the peer's origin, as of the last handshake.

@@ -58,6 +58,9 @@ fn lost_flag_or_variable_is_rejected() {
         "ETCD_PEER_CERT_ALLOWED_CN=a check-config --config-file=f",
         "ETCD_HOST_WHITELIST=a check-config --config-file=f",
         &format!("check-config {FLAGS} --trusted-ca-file=crt --trusted-ca-file="),
+        &format!("check-config {FLAGS} --trusted-ca-file="),
+        &format!("ETCD_CLIENT_CA=crt check-config {FLAGS}"),
+        &format!("ETCD_TLS_TRUSTED_CA_CERT_FILE=crt check-config {FLAGS}"),
         &format!("ETCD_TRUSTED_CA=crt check-config {FLAGS}"),
         &format!("ETCD_CA_FILE=crt check-config {FLAGS}"),
         &format!("ETCD_TRUSED_CA_FILE=crt check-config {FLAGS}"),
@@ -68,6 +71,29 @@ fn lost_flag_or_variable_is_rejected() {
     }
     shell.assert_rejects("check-config --config-file=f --peer-trusted-ca-file=other", "the file has another value");
     shell.assert_rejects(&format!("check-config {FLAGS} --initial-cluster-token --client-cert-auth"), "has no value");
+}
+
+#[test]
+fn file_that_would_not_be_read_is_rejected() {
+    let shell = shell();
+    shell.write("a.yml", format!("{CLIENT}{CA}"));
+    shell.write("b.yml", "name: b");
+    shell.assert_rejects("check-config --config-file=a.yml --config-file=b.yml", "only one file is read");
+    shell.assert_rejects("ETCD_CONFIG_FILE=a.yml check-config --config-file=b.yml", "only one file is read");
+    for name in ["ETCD_CONFIG", "ETCD_CONFIGFILE", "ETCD_CONF_FILE", "KELSON_CONFIG"] {
+        shell.assert_rejects(&format!("{name}=a.yml check-config"), "use ETCD_CONFIG_FILE");
+    }
+    shell.run("ETCD_CONFIG_FILE=./a.yml ETCD_CONF_FILE=a.yml check-config --config-file=a.yml").unwrap();
+    shell.run("ETCD_CONF_FILE=absent.yml check-config").unwrap();
+}
+
+#[test]
+fn setting_inside_another_value_is_rejected() {
+    let shell = shell();
+    for setting in ["--trusted-ca-file=crt", "--client-cert-auth", "ETCD_TRUSTED_CA_FILE=crt"] {
+        shell.write("f", format!("{CLIENT}name: a {setting}"));
+        shell.assert_rejects("check-config --config-file=f", "pass each setting on its own");
+    }
 }
 
 #[test]

@@ -80,6 +80,16 @@ async fn encryption_is_enabled_member_by_member_until_the_last_one_is_refused() 
     members[2].restart();
     assert_refused(&mut members[2]).await;
     assert_eq!(plaintext_files(&members[2].data), Vec::<PathBuf>::new());
+
+    // After a power failure, the member may start before its peers.
+    for member in &mut members[..2] {
+        member.stop().await;
+    }
+    members[2].restart();
+    until("the start", async || members[2].log().contains("serving peer traffic")).await;
+    members[..2].iter_mut().for_each(Member::restart);
+    assert_refused(&mut members[2]).await;
+
     set_keys(&mut members[2], root.path(), &KEYS[..1]);
     members[2].restart();
     members[2].ready().await;
