@@ -61,9 +61,7 @@ static PROTECTIONS: [Protection; 17] = [
 ];
 
 /// Other names for a switch, in the form of [`letters`].
-const SYNONYMS: [(&str, &str); 8] = [
-    ("clientca", "trusted-ca-file"),
-    ("peerca", "peer-trusted-ca-file"),
+const SYNONYMS: [(&str, &str); 6] = [
     ("encryption", "encryption-key-file"),
     ("encryptionkey", "encryption-key-file"),
     ("kmsendpoint", "encryption-kms"),

@@ -59,7 +59,6 @@ fn lost_flag_or_variable_is_rejected() {
         "ETCD_HOST_WHITELIST=a check-config --config-file=f",
         &format!("check-config {FLAGS} --trusted-ca-file=crt --trusted-ca-file="),
         &format!("check-config {FLAGS} --trusted-ca-file="),
-        &format!("ETCD_CLIENT_CA=crt check-config {FLAGS}"),
         &format!("ETCD_TLS_TRUSTED_CA_CERT_FILE=crt check-config {FLAGS}"),
         &format!("ETCD_TRUSTED_CA=crt check-config {FLAGS}"),
         &format!("ETCD_CA_FILE=crt check-config {FLAGS}"),

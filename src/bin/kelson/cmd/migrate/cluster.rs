@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kelson::internal::base::clock::Clock;
@@ -139,15 +140,20 @@ async fn probe(member: Arc<Member>) -> Result<(Connection, MemberStatus)> {
     Ok((connection, status))
 }
 
-/// Reads a member's `/metrics`.
-pub async fn scrape(member: &Source) -> Result<Scrape, String> {
+/// Sends a GET request to a member's client URL.
+pub async fn http_get(member: &Source, path: &str) -> Result<http::Response<Bytes>, String> {
     let get = async {
         let stream = member.remote().dial().await.map_err(|error| root_cause(&error))?;
-        let response = dial::http_get(stream, member.remote(), "/metrics", http::Request::builder()).await;
+        let response = dial::http_get(stream, member.remote(), path, http::Request::builder()).await;
         response.map_err(|error| root_cause(&*error))
     };
     let response = tokio::time::timeout(SCRAPE_TIMEOUT, get).await;
-    let response = response.map_err(|_| format!("no response after {SCRAPE_TIMEOUT:?}"))??;
+    response.map_err(|_| format!("no response after {SCRAPE_TIMEOUT:?}"))?
+}
+
+/// Reads a member's `/metrics`.
+pub async fn scrape(member: &Source) -> Result<Scrape, String> {
+    let response = http_get(member, "/metrics").await?;
     match response.status().is_success() {
         true => Ok(Scrape::parse(&String::from_utf8_lossy(response.body()))),
         false => Err(format!("status {}", response.status())),

@@ -1,7 +1,9 @@
 //! `--finish`: brings a target to the source's final revision, and proves that they are equal.
 
+use http::StatusCode;
 use kelson::proto::etcdserverpb as pb;
 
+use super::cluster;
 use super::connection::Connection;
 use super::error::{Error, Result};
 use super::fence::{self, Access};
@@ -84,8 +86,33 @@ async fn finish_frozen<T: Target>(
     Ok(Finished { verified, advice })
 }
 
-/// Fails for a cluster that has never been used, which is more likely a wrong address.
+/// Fails if the source serves keys of the v2 API, which are neither copied nor frozen.
+async fn reject_v2_keys(source: &Connection) -> Result<()> {
+    if source.status().await?.version() >= (3, 6, 0) {
+        return Ok(());
+    }
+    // A listener that serves only gRPC fails the request, and has no v2 API.
+    let Ok(response) = cluster::http_get(&source.member.source, "/v2/keys/").await else { return Ok(()) };
+    if shows_v2_keys(response.status(), response.body()) {
+        return Err(Error::Fatal(format!(
+            "{} serves keys of the v2 API, which kelson cannot hold. Move their clients to v3, and then delete the \
+             keys, or restart etcd without --enable-v2",
+            source.endpoint()
+        )));
+    }
+    Ok(())
+}
+
+/// Returns true if the response to `/v2/keys/` lists a key, or comes from a v2 API with users.
+fn shows_v2_keys(status: StatusCode, body: &[u8]) -> bool {
+    let listing: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
+    listing["node"]["nodes"].is_array() || status == StatusCode::UNAUTHORIZED
+}
+
+/// Fails for a cluster with v2 keys, and for one that has never been used, which is more likely a
+/// wrong address.
 pub async fn require_data(source: &Connection) -> Result<()> {
+    reject_v2_keys(source).await?;
     let mut auth = source.auth();
     let has_data = source.revision().await? > 1
         || !source.leases().await?.is_empty()
@@ -98,4 +125,21 @@ pub async fn require_data(source: &Connection) -> Result<()> {
         "{} has never held data, so there is nothing to migrate: check --from",
         source.endpoint()
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_v2_api_in_use_shows_keys() {
+        for (status, body, expected) in [
+            (StatusCode::OK, r#"{"action":"get","node":{"dir":true,"nodes":[{"key":"/a","value":"1"}]}}"#, true),
+            (StatusCode::UNAUTHORIZED, r#"{"errorCode":110}"#, true),
+            (StatusCode::OK, r#"{"action":"get","node":{"dir":true}}"#, false),
+            (StatusCode::NOT_FOUND, "404 page not found", false),
+        ] {
+            assert_eq!(shows_v2_keys(status, body.as_bytes()), expected, "{body}");
+        }
+    }
 }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use tokio::sync::RwLock;
 
 /// A kind of call that fails or returns stale data on a side that a switch has left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,6 +19,8 @@ pub enum Use {
     Wait,
     /// A range request.
     Read,
+    /// A call of the alarm API. It shows no client, but `etcdctl endpoint health` sends one with each read.
+    Alarm,
 }
 
 /// A number for each [`Use`].
@@ -25,9 +28,9 @@ pub type Counts = [i64; Use::ALL.len()];
 
 impl Use {
     /// All kinds, in the order of their indexes in [`Counts`].
-    pub const ALL: [Self; 5] = [Self::Write, Self::Watch, Self::KeepAlive, Self::Wait, Self::Read];
+    pub const ALL: [Self; 6] = [Self::Write, Self::Watch, Self::KeepAlive, Self::Wait, Self::Read, Self::Alarm];
 
-    /// Classifies a gRPC method. Monitoring and backups have no kind.
+    /// Classifies a gRPC method. Status calls and backups have no kind.
     pub fn of(service: &str, method: &str) -> Option<Self> {
         Some(match method {
             _ if service.ends_with("grpc.health.v1.Health") => return None,
@@ -37,6 +40,7 @@ impl Use {
             "LeaseKeepAlive" => Self::KeepAlive,
             "Lock" | "Campaign" => Self::Wait,
             "Range" | "RangeStream" | "Leader" => Self::Read,
+            "Alarm" => Self::Alarm,
             _ => return None,
         })
     }
@@ -52,6 +56,8 @@ impl Use {
 pub struct Tally {
     started: Mutex<Counts>,
     ended: Mutex<Counts>,
+    /// Shared by the forwarded writes in flight. The census takes it to read exact counts.
+    pub writes: RwLock<()>,
 }
 
 /// A call in flight. It ends when this is dropped.

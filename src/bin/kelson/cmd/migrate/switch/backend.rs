@@ -1,6 +1,7 @@
 //! One side as the proxy sees it: the members that get the calls, and the facts that forwarding
 //! needs about them.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use http::{HeaderMap, HeaderValue};
@@ -10,7 +11,7 @@ use crate::cmd::grpc_proxy::upstream::Upstream;
 use crate::cmd::migrate::cluster::Cluster;
 use crate::cmd::migrate::connection::Connection;
 use crate::cmd::migrate::error::Result;
-use crate::cmd::migrate::tally::{Call, Use};
+use crate::cmd::migrate::tally::Tally;
 
 /// The headers that carry a token.
 pub const TOKEN_HEADERS: [&str; 2] = ["token", "authorization"];
@@ -40,9 +41,9 @@ impl Backend {
         }
     }
 
-    /// Counts a call that is about to be forwarded.
-    pub fn count(&self, kind: Use) -> Call {
-        self.cluster.tally().start(kind)
+    /// Returns the tally in which forwarded calls are counted.
+    pub fn tally(&self) -> &Arc<Tally> {
+        self.cluster.tally()
     }
 
     /// Reads with the token of `login` over the connection that the clients' calls will take. Its

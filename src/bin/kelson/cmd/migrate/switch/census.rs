@@ -4,9 +4,10 @@
 //! Every member counts its gRPC calls in `/metrics`, including those of the JSON gateway. The calls
 //! that the [`Tally`] does not explain are other clients'. An idle client, such as an API server
 //! without traffic, shows by its open streams. Calls during a scrape are given the benefit of the
-//! doubt, so a rare direct call can hide among many forwarded ones.
+//! doubt. Forwarded writes pause for the first and last scrapes, so that no direct write can hide among
+//! them, but a rare direct read can.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +27,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const CONFIRMATIONS: usize = 4;
 /// Time for which the census waits for the slower members.
 const MEMBER_GRACE: Duration = Duration::from_secs(2);
+/// The longest pause of the forwarded writes. A slower scrape is repeated without one.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 const WAY_ON: &str = "--allow-direct-clients";
 
 /// Makes sources for a list of endpoints, with the TLS flags of the command.
@@ -36,6 +39,8 @@ struct Reading {
     calls_min: Counts,
     calls_max: Counts,
     open_min: Counts,
+    /// The IDs, in hexadecimal, of the peers that the members are connected to.
+    active_peers: BTreeSet<String>,
 }
 
 /// Observes `cluster` for [`WINDOW`], and fails as soon as a direct client is proven.
@@ -45,7 +50,10 @@ pub async fn require_no_direct_clients(cluster: Cluster, connector: Connector) -
     let mut streak = 0;
     let readings_min = WINDOW.div_duration_f64(INTERVAL) as usize;
     for count in 0..readings_min + CONFIRMATIONS {
-        let reading = read(cluster.tally(), &members).await?;
+        let reading = match count == 0 || count >= readings_min {
+            true => read_with_pause(cluster.tally(), &members).await?,
+            false => read(cluster.tally(), &members).await?,
+        };
         let evidence = reading.evidence(&baseline);
         baseline = std::array::from_fn(|index| baseline[index].min(reading.calls_max[index]));
         streak = if evidence.is_empty() { 0 } else { streak + 1 };
@@ -57,6 +65,9 @@ pub async fn require_no_direct_clients(cluster: Cluster, connector: Connector) -
             )));
         }
         if streak == 0 && count >= readings_min {
+            if let Some(peer) = reading.unobserved_peer(members.keys()) {
+                return Err(cannot_tell(&format!("member {}", peer.escape_debug()), "no client URL has served it"));
+            }
             break;
         }
         tokio::time::sleep(INTERVAL).await;
@@ -65,7 +76,7 @@ pub async fn require_no_direct_clients(cluster: Cluster, connector: Connector) -
 }
 
 /// Returns an address for each running member by its ID. Clients can also use a member that the
-/// flags omit, so its advertised URLs are tried.
+/// flags omit, so its advertised URLs are tried. A member that is left out must be down for its peers too.
 async fn find_members(cluster: &Cluster, connector: &Connector) -> Result<BTreeMap<u64, Source>> {
     let responses = cluster.survey(MEMBER_GRACE).await?;
     let mut members = BTreeMap::new();
@@ -92,11 +103,25 @@ async fn scrape(id: u64, member: &Source) -> Result<Scrape> {
         Ok(_) => "it does not count this member's calls".to_owned(),
         Err(reason) => reason,
     };
-    Err(Error::Fatal(format!(
-        "cannot tell if clients still use {} directly, because its /metrics is unusable: {reason}. Try again, or make \
-         sure that all clients use --listen-addr and add {WAY_ON} to --switch-to",
-        member.endpoint
-    )))
+    Err(cannot_tell(&member.endpoint, &reason))
+}
+
+fn cannot_tell(member: &str, reason: &str) -> Error {
+    Error::Fatal(format!(
+        "cannot tell if clients still use {member} directly, because its /metrics is unusable: {reason}. Try again, or \
+         make sure that all clients use --listen-addr and add {WAY_ON} to --switch-to"
+    ))
+}
+
+async fn read_with_pause(tally: &Tally, members: &BTreeMap<u64, Source>) -> Result<Reading> {
+    let paused = async {
+        let _pause = tally.writes.write().await;
+        read(tally, members).await
+    };
+    match tokio::time::timeout(PAUSE_MAX, paused).await {
+        Ok(reading) => reading,
+        Err(_) => read(tally, members).await,
+    }
 }
 
 async fn read(tally: &Tally, members: &BTreeMap<u64, Source>) -> Result<Reading> {
@@ -111,23 +136,29 @@ impl Reading {
             let mut counts = Counts::default();
             let series = scrapes.iter().flat_map(|scrape| scrape.by_labels(metric, ["grpc_service", "grpc_method"]));
             for ([service, method], count) in series {
-                match Use::of(&service, &method) {
-                    Some(kind) => counts[kind as usize] += count as i64,
-                    // `etcdctl endpoint health` reads a key and lists the alarms. It is no client.
-                    None if method == "Alarm" => counts[Use::Read as usize] -= count as i64,
-                    None => {}
+                if let Some(kind) = Use::of(&service, &method) {
+                    counts[kind as usize] += count as i64;
                 }
             }
             counts
         };
         let started = total("grpc_server_started_total");
         let handled = total("grpc_server_handled_total");
-        let calls_min: Counts = std::array::from_fn(|index| started[index] - own_started_after[index]);
-        Self {
-            calls_min,
-            calls_max: std::array::from_fn(|index| started[index] - own_ended_before[index]),
-            open_min: std::array::from_fn(|index| calls_min[index] - handled[index] + own_ended_before[index]),
-        }
+        let mut calls_min: Counts = std::array::from_fn(|index| started[index] - own_started_after[index]);
+        let mut calls_max: Counts = std::array::from_fn(|index| started[index] - own_ended_before[index]);
+        let open_min = std::array::from_fn(|index| calls_min[index] - handled[index] + own_ended_before[index]);
+        // `etcdctl endpoint health` reads a key and lists the alarms. It is no client.
+        calls_min[Use::Read as usize] -= calls_max[Use::Alarm as usize];
+        calls_max[Use::Read as usize] -= calls_min[Use::Alarm as usize];
+        let peers = scrapes.iter().flat_map(|scrape| scrape.by_label("etcd_network_active_peers", "Remote"));
+        let active_peers = peers.filter(|(_, connections)| *connections > 0.0).map(|(id, _)| id).collect();
+        Self { calls_min, calls_max, open_min, active_peers }
+    }
+
+    /// Returns a member that runs, but is not among the `observed` ones.
+    fn unobserved_peer<'a>(&self, observed: impl Iterator<Item = &'a u64>) -> Option<&String> {
+        let observed: BTreeSet<_> = observed.map(|id| format!("{id:x}")).collect();
+        self.active_peers.iter().find(|peer| !observed.contains(*peer))
     }
 
     /// Describes the direct calls that are open, or newer than the lowest earlier `calls_max`.
@@ -142,6 +173,7 @@ impl Reading {
                 Use::KeepAlive => "keep-alive streams",
                 Use::Wait => "calls for a lock",
                 Use::Read => "reads",
+                Use::Alarm => return None,
             };
             (count > 0).then(|| format!("{name}: {count}"))
         };
@@ -173,5 +205,25 @@ mod tests {
             let reading = Reading::new(&[Scrape::parse(&text)], &own(own_ended), &own(own_started));
             assert_eq!(reading.evidence(&Counts::default()).concat(), expected, "{method} {started}");
         }
+    }
+
+    #[test]
+    fn member_may_be_left_out_only_if_its_peers_have_lost_it() {
+        let peer = |id, count| format!("etcd_network_active_peers{{Local=\"a\",Remote=\"{id}\"}} {count}\n");
+        let scrape = Scrape::parse(&(peer("b", 0) + &peer("c", 1)));
+        let reading = Reading::new(&[scrape], &Counts::default(), &Counts::default());
+        assert_eq!(reading.unobserved_peer([0xa].iter()).unwrap(), "c");
+        assert_eq!(reading.unobserved_peer([0xa, 0xc].iter()), None);
+    }
+
+    #[test]
+    fn forwarded_health_checks_hide_no_direct_read() {
+        let started = |method, count| {
+            format!("grpc_server_started_total{{grpc_method=\"{method}\",grpc_service=\"any\"}} {count}\n")
+        };
+        // Five checks were forwarded, and two were direct.
+        let scrape = Scrape::parse(&(started("Range", 10) + &started("Alarm", 7)));
+        let own = Use::ALL.map(|kind| if matches!(kind, Use::Read | Use::Alarm) { 5 } else { 0 });
+        assert_eq!(Reading::new(&[scrape], &own, &own).evidence(&Counts::default()), ["reads: 3"]);
     }
 }

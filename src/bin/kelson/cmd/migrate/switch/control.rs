@@ -104,7 +104,7 @@ pub async fn command(dir: &Path, order: &Order) -> Result<Result<String, String>
     let mut stream = UnixStream::connect(dir.join(SOCKET_FILE)).await.map_err(|error| {
         Error::Fatal(format!("cannot reach a kelson migrate that runs with --state-dir {}: {error}", dir.display()))
     })?;
-    print_stderr("checking both sides, which takes ten seconds or more; clients are not affected by that");
+    print_stderr("checking both sides, which takes ten seconds or more; clients are served meanwhile");
     let exchange = async {
         send(&mut stream, order).await?;
         receive::<Result<String, String>>(&mut stream).await

@@ -173,7 +173,8 @@ impl Proxy {
         let backend = &self.backends[side];
         backend.defuse_foreign_token(&mut parts.headers).await;
         let kind = parts.uri.path().rsplit_once('/').and_then(|(service, method)| Use::of(service, method));
-        let call = kind.map(|kind| backend.count(kind));
+        let _unpaused = if kind == Some(Use::Write) { Some(backend.tally().writes.read().await) } else { None };
+        let call = kind.map(|kind| backend.tally().start(kind));
         let response =
             backend.upstream.forward(Request::from_parts(parts, body)).await.unwrap_or_else(Status::into_http);
         if !kind.is_some_and(Use::stays_open) || has_ended(&response) {
@@ -223,7 +224,7 @@ impl Proxy {
     async fn health_error(&self) -> Option<String> {
         match tokio::time::timeout(HEALTH_HOLD_MAX, self.gate.admit(false)).await {
             Ok(pass) => {
-                let _call = self.backends[pass.side].count(Use::Read);
+                let _call = self.backends[pass.side].tally().start(Use::Read);
                 self.backends[pass.side].upstream.health_error().await
             }
             Err(_) => Some("calls are held until a cluster is ready".to_owned()),

@@ -126,10 +126,9 @@ impl Switch {
             self.state.record.active.other()
         );
         match verdict {
-            Ok(()) => Ok(format!(
-                "{text} safe: the copy follows, and no client has bypassed the proxy for {:?}",
-                census::WINDOW
-            )),
+            Ok(()) => {
+                Ok(format!("{text} safe: the copy follows, and no direct client has shown in {:?}", census::WINDOW))
+            }
             Err(reason) => Err(format!("{text} not safe: {reason}")),
         }
     }
