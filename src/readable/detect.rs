@@ -37,10 +37,11 @@ pub fn is_secret_key(key: &[u8]) -> bool {
     key.rsplit(|byte| *byte == b'/').nth(2) == Some(b"secrets")
 }
 
-/// A reference to a Secret has the same kind, but none of these fields.
+/// A reference to a Secret has the same kind, but none of these fields. A template of one has no kind.
 pub fn is_secret(object: &Map<String, Value>) -> bool {
-    object.get("kind").is_some_and(|kind| kind == "Secret" || kind == "SecretList")
-        && ["metadata", "data", "stringData", "items"].iter().any(|name| object.contains_key(*name))
+    let has_kind = object.get("kind").is_some_and(|kind| kind == "Secret" || kind == "SecretList");
+    (has_kind && ["metadata", "data", "stringData", "items"].iter().any(|name| object.contains_key(*name)))
+        || object.get("stringData").and_then(Value::as_object).is_some_and(|data| data.values().all(Value::is_string))
 }
 
 /// Returns true if `object` is a Secret, or may embed one as an object or in a string.
@@ -63,7 +64,9 @@ fn tree_has_secret(tree: &Value, layer: usize) -> bool {
 }
 
 fn layer_has_secret(bytes: &[u8], layer: usize) -> bool {
-    if layer == LAYERS_MAX || COMPRESSION_MAGICS.iter().any(|magic| bytes.starts_with(magic)) {
+    // The header of zlib's other levels can also start a text.
+    let is_zlib = bytes.starts_with(b"x^") && str::from_utf8(bytes).is_err();
+    if layer == LAYERS_MAX || is_zlib || COMPRESSION_MAGICS.iter().any(|magic| bytes.starts_with(magic)) {
         return true;
     }
     if matches!(bytes.trim_ascii_start(), [b'{' | b'[' | b'"', ..])
@@ -72,19 +75,34 @@ fn layer_has_secret(bytes: &[u8], layer: usize) -> bool {
     {
         return tree_has_secret(&tree, layer + 1);
     }
+    // Without its zero bytes, UTF-16 has the same words.
+    let narrow = || Vec::from_iter(bytes.iter().copied().filter(|byte| *byte != 0));
+    if has_words_of_secret(bytes) || (bytes.contains(&0) && has_words_of_secret(&narrow())) {
+        return true;
+    }
+    let has_secret = |decoded: Vec<u8>| layer_has_secret(&decoded, layer + 1);
     match from_base64(bytes) {
-        Some(decoded) => layer_has_secret(&decoded, layer + 1),
-        None => has_words_of_secret(bytes),
+        Some(decoded) => has_secret(decoded),
+        None => bytes.split(|byte| base64_digit(*byte).is_none()).filter_map(from_base64).any(has_secret),
+    }
+}
+
+/// Maps a digit of the standard or the URL-safe alphabet to the standard one.
+fn base64_digit(byte: u8) -> Option<u8> {
+    match byte {
+        b'+' | b'-' => Some(b'+'),
+        b'/' | b'_' => Some(b'/'),
+        _ => byte.is_ascii_alphanumeric().then_some(byte),
     }
 }
 
 /// Also decodes text that is wrapped or truncated. Helm stores a release as gzip in base64.
 fn from_base64(text: &[u8]) -> Option<Vec<u8>> {
-    let is_digit = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/".contains(byte);
-    if text.len() < BASE64_BYTES_MIN || !text.iter().all(|byte| is_digit(byte) || b"=\r\n".contains(byte)) {
+    let is_allowed = |byte: &u8| base64_digit(*byte).is_some() || b"=\r\n".contains(byte);
+    if text.len() < BASE64_BYTES_MIN || !text.iter().all(is_allowed) {
         return None;
     }
-    let mut digits: Vec<u8> = text.iter().copied().filter(is_digit).collect();
+    let mut digits: Vec<u8> = text.iter().copied().filter_map(base64_digit).collect();
     digits.resize(digits.len().next_multiple_of(4), b'A');
     let mut decoded = BASE64_STANDARD.decode(digits).ok()?;
     decoded.truncate(decoded.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));

@@ -29,7 +29,7 @@ impl Mask {
         let is_secret = is_secret(object);
         for (name, value) in object {
             match (name.as_str(), value) {
-                ("apiVersion" | "kind" | "type" | "immutable", _) => {}
+                ("apiVersion" | "kind" | "type" | "immutable", value) => self.embedded(value),
                 ("metadata", metadata) => {
                     let annotations = metadata.get_mut("annotations").and_then(Value::as_object_mut);
                     for (name, value) in annotations.into_iter().flatten() {

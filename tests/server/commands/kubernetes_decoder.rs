@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use base64::prelude::{BASE64_STANDARD, Engine};
+use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE, Engine};
 use kelson::internal::readable::{Renderer, diff_lines, is_secret};
 use serde_json::json;
 
@@ -116,7 +116,17 @@ fn a_possible_secret_is_masked_in_every_encoding() {
     let config_map = |text: &str| stored("ConfigMap", &[field(2, pair("a", text))]);
     let list = json!({ "apiVersion": "v1", "kind": "SecretList", "items": [{ "stringData": { "a": "hunter2" } }] });
     let padding = " ".repeat(5 << 20);
-    let values: [&[u8]; 12] = [
+    let encoded = BASE64_STANDARD.encode(manifest);
+    let typed = json!({ "apiVersion": "a/v1", "kind": "A", "type": list });
+    let template = json!({ "apiVersion": "a/v1", "kind": "A", "secretTemplate": { "stringData": { "a": "hunter2" } } });
+    let values: [&[u8]; 19] = [
+        b"x^\xab\x56hunter2",
+        &config_map(&format!("data:;base64,{encoded}")),
+        &config_map(&BASE64_URL_SAFE.encode(format!("{manifest}#???>>>???"))),
+        &format!("manifest: {encoded}").into_bytes(),
+        &Vec::from_iter(manifest.encode_utf16().flat_map(u16::to_le_bytes)),
+        &typed.to_string().into_bytes(),
+        &template.to_string().into_bytes(),
         b"\xd9\xd9\xf7\xa2\x44data\xa1\x41a\x47hunter2\x44kind\x46Secret",
         b"\xd9\xd9\xf7\xa2\x44data\xa1\x41a\x47hunter2",
         br#"{"apiVersion":"v1","data":{"a":"hunter2"},"kind":"Sec"#,
@@ -137,14 +147,16 @@ fn a_possible_secret_is_masked_in_every_encoding() {
         assert!(is_secret(b"k", value), "{position}");
     }
     assert!(is_secret(b"/registry/secrets/shop/a", b"hunter2"));
-    let others: [&[u8]; 5] = [
+    let others: [&[u8]; 7] = [
+        b"x^2",
+        br#"{"properties":{"stringData":{"additionalProperties":{"type":"string"},"type":"object"}}}"#,
         b"hunter2",
         br#"{"apiVersion":"1.0","data":{"a":1}}"#,
         b"apiVersion: v1\ndata:\n  a: b\nkind: ConfigMap\n",
         b"\xd9\xd9\xf7\xa2\x44kind\x46Widget\x48metadata\xa0",
         &config_map("9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08"),
     ];
-    assert_eq!(others.map(|value| is_secret(b"k", value)), [false; 5]);
+    assert_eq!(others.map(|value| is_secret(b"k", value)), [false; 7]);
 }
 
 #[test]

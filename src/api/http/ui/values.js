@@ -71,7 +71,7 @@ function dump(bytes) {
 /** Returns true if the value may be a Kubernetes object or hold a Secret. Only the member can tell, in `readable/detect.rs`. */
 export function mayNeedMember(key, bytes) {
   const text = textOf(bytes);
-  return text === null || /(^|\/)secrets\//.test(nameOf(key)) || /kind|apiVersion|BZh9|\\u00|[\w+/=\\\r\n]{32}/.test(text);
+  return text === null || /(^|\/)secrets\//.test(nameOf(key)) || /kind|apiVersion|stringData|BZh9|\\u00|[\w+/=\\\r\n-]{32}/.test(text);
 }
 
 export const leaseId = (id) => BigInt.asUintN(64, BigInt(id)).toString(16);
