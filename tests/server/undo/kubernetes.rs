@@ -50,7 +50,7 @@ async fn a_namespace_is_written_after_its_objects_and_each_object_after_its_owne
         }
         let deleted_at = member.put(NAMESPACE, &object(json!({ "deletionTimestamp": "2026-12-19T01:07:33Z" }))).await;
         let to = deleted_at - 1;
-        let flags = "--controller-manager-stopped --api-server-key aescbc:v1:key";
+        let flags = "--controller-manager-stopped --api-server-key aescbc:v1:key,identity";
         let undo = format!("undo --namespace shop --to {to} {flags}");
         shell.expect(&undo, 1, "still being deleted").await;
         member.kv().delete_range(delete("/", "0")).await.unwrap();

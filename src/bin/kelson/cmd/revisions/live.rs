@@ -80,11 +80,11 @@ pub(super) async fn get(client: &Client, key: &[u8], revision: i64) -> Result<Op
     Ok(response.map_err(|error| read_error(&error, revision))?.kvs.pop())
 }
 
-/// Returns true if the key exists and the user may read it.
-pub(super) async fn is_visible(client: &Client, key: &[u8]) -> Result<bool, ExitError> {
-    match range(client, probe(&Keys::single(key), 0)).await {
-        Ok(response) => Ok(response.count > 0),
-        Err(Error::Refused(status)) if status.code() == Code::PermissionDenied => Ok(false),
+/// Reads one key, if it exists and the user may read it.
+pub(super) async fn get_if_permitted(client: &Client, key: &[u8]) -> Result<Option<Record>, ExitError> {
+    match range(client, Keys::single(key).at(0)).await {
+        Ok(mut response) => Ok(response.kvs.pop()),
+        Err(Error::Refused(status)) if status.code() == Code::PermissionDenied => Ok(None),
         Err(error) => Err(failure(error)),
     }
 }

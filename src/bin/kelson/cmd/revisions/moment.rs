@@ -22,6 +22,21 @@ struct Search {
     /// The last revision at which the key was intact, unless it still is.
     before: Option<i64>,
     deleted_at: Option<i64>,
+    /// True if the last version that counts as intact may have been terminating.
+    is_uncertain: bool,
+}
+
+impl Search {
+    /// Returns `revision`, the last one of the key `name`, unless its deletion may have begun earlier.
+    fn accept(&self, name: &str, revision: i64) -> Result<i64, ExitError> {
+        if self.is_uncertain {
+            return Err(failure(format!(
+                "cannot tell when the deletion of {name} began, because its last version cannot be read: pass --to \
+                 {revision} if it had no finalizer, or else the revision of an earlier version, which kelson history lists"
+            )));
+        }
+        Ok(revision)
+    }
 }
 
 impl Versions for Search {
@@ -33,6 +48,9 @@ impl Versions for Search {
         let is_intact = record.is_some_and(|record| !Metadata::is_terminating_value(record.value()));
         if is_intact || self.is_intact {
             self.before = (!is_intact).then_some(revision - 1);
+        }
+        if is_intact {
+            self.is_uncertain = record.is_some_and(Metadata::may_hide_termination);
         }
         self.revision = revision;
         self.is_intact = is_intact;
@@ -62,7 +80,7 @@ pub(super) async fn before_deletion(matches: &Matches, client: &Client, key: &[u
     let mut recent = Search::default();
     let in_cluster = history::read_cluster(client, &query, &mut recent).await?;
     if let Some(revision) = recent.before {
-        return Ok(revision);
+        return recent.accept(&name, revision);
     }
     if !matches.is_given(FROM.name) {
         return Err(failure(format!(
@@ -82,7 +100,7 @@ pub(super) async fn before_deletion(matches: &Matches, client: &Client, key: &[u
         None => last >= in_cluster.first,
     };
     match earlier.before {
-        Some(revision) if is_latest && in_archive.gaps.is_empty() => Ok(revision),
+        Some(revision) if is_latest && in_archive.gaps.is_empty() => earlier.accept(&name, revision),
         Some(revision) => Err(failure(format!(
             "{name} was deleted after revision {revision}, but --from lacks revisions that may have a later deletion: \
              pass --to {revision} to choose that one"

@@ -4,12 +4,11 @@
 //! The API server's `EncryptionConfiguration` is not in the store. It is set per resource, so the
 //! evidence for a key is a current object of the same resource that uses it.
 
-use std::collections::BTreeSet;
-
 use prost::Message;
 
 use super::super::Keys;
-use super::super::scan::{Scan, Source};
+use super::super::scan::Source;
+use super::layout::{Root, SECRETS};
 use crate::args::ExitError;
 
 /// An encrypted value continues with `PROVIDER:VERSION:NAME:`.
@@ -35,23 +34,14 @@ pub fn key_name(value: &[u8]) -> String {
     }
 }
 
-/// Returns those of `names` that no current object in `resource` uses. A resource without objects
-/// gives no reason to think that it is encrypted.
-pub async fn find_unused(
-    resource: &Keys,
-    mut names: BTreeSet<String>,
-    current: &Source<'_>,
-) -> Result<BTreeSet<String>, ExitError> {
-    let mut scan = Scan::new(resource, current.clone());
-    let mut is_empty = true;
-    while !names.is_empty()
-        && let Some(record) = scan.next().await?
-    {
-        is_empty = false;
-        names.remove(&key_name(record.value()));
+/// Returns true if a resource other than Secrets is encrypted, so that an empty one may be too. Most
+/// configurations list only Secrets.
+pub async fn is_widespread(root: &Root, current: &Source<'_>) -> Result<bool, ExitError> {
+    for resource in root.resources(current).await?.iter().filter(|resource| *resource != SECRETS) {
+        let first = current.first(&Keys::starting_with(&root.key(&[resource]))).await?;
+        if first.is_some_and(|record| record.value().starts_with(MAGIC)) {
+            return Ok(true);
+        }
     }
-    if is_empty {
-        names.remove(IDENTITY);
-    }
-    Ok(names)
+    Ok(false)
 }

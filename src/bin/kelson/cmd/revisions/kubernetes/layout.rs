@@ -4,8 +4,11 @@
 
 use std::collections::BTreeSet;
 
+use kelson::proto::Record;
+
 use super::super::scan::Source;
 use super::super::{Keys, failure, live};
+use super::metadata::{Metadata, PROTOBUF_MAGIC, is_opaque};
 use crate::args::ExitError;
 use crate::etcdctl::client::Client;
 
@@ -13,6 +16,7 @@ pub const DEFAULT_ROOT: &str = "/registry/";
 pub const NAMESPACES: &[u8] = b"namespaces/";
 pub const NODES: &[u8] = b"minions/";
 pub const VOLUMES: &[u8] = b"persistentvolumes/";
+pub const SECRETS: &[u8] = b"secrets/";
 pub const SERVICES: &[u8] = b"services/specs/";
 pub const DEFINITIONS: &[u8] = b"apiextensions.k8s.io/customresourcedefinitions/";
 
@@ -33,7 +37,13 @@ impl Root {
         let above = slashes.map(|(at, _)| prefix[..=at].to_vec());
         let below = [[prefix, b"/"].concat(), DEFAULT_ROOT.into()].into_iter().filter(|root| root.starts_with(prefix));
         for root in above.chain(below).map(Self) {
-            if live::is_visible(client, &root.key(&[NAMESPACES, b"default"])).await? {
+            let record = live::get_if_permitted(client, &root.key(&[NAMESPACES, b"default"])).await?;
+            // Other applications have a key of that name too.
+            if let Some(value) = record.as_ref().map(Record::value)
+                && (value.starts_with(PROTOBUF_MAGIC)
+                    || is_opaque(value)
+                    || Metadata::of(value).is_some_and(|metadata| !metadata.uid.is_empty()))
+            {
                 return Ok(Some(root));
             }
         }
@@ -64,6 +74,12 @@ impl Root {
         let mut segments = resource.split(|byte| *byte == b'/');
         let group = segments.next().filter(|group| group.contains(&b'.'))?;
         Some(self.key(&[DEFINITIONS, segments.next()?, b".", group]))
+    }
+
+    /// Returns the objects of the definition whose key is `definition`.
+    pub fn instances(&self, definition: &[u8]) -> Option<Keys> {
+        let (plural, group) = str::from_utf8(name(definition)).ok()?.split_once('.')?;
+        Some(Keys::starting_with(&self.key(&[group.as_bytes(), b"/", plural.as_bytes(), b"/"])))
     }
 
     /// Lists the resources that have any object, by reading one key of each.

@@ -4,10 +4,12 @@
 use std::collections::BTreeMap;
 
 use kelson::internal::readable;
+use kelson::proto::Record;
 use prost::Message;
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::encryption;
 use super::layout::{NODES, SERVICES};
 
 pub const PROTOBUF_MAGIC: &[u8] = b"k8s\0";
@@ -18,8 +20,17 @@ const ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
 /// The `runtime.Unknown` message that wraps an object.
 #[derive(Message)]
 struct Envelope {
+    #[prost(message, optional, tag = "1")]
+    type_meta: Option<TypeMeta>,
     #[prost(message, optional, tag = "2")]
     object: Option<Object>,
+}
+
+#[derive(Message, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct TypeMeta {
+    #[prost(string, tag = "1")]
+    api_version: String,
 }
 
 #[derive(Message, Deserialize)]
@@ -81,6 +92,21 @@ pub fn tree(value: &[u8]) -> Option<Value> {
     serde_json::from_slice(value).ok().or_else(|| readable::decode(value)).map(Value::Object)
 }
 
+/// Returns true if `value` is an object whose fields cannot be read: encrypted, in CBOR or in YAML.
+pub fn is_opaque(value: &[u8]) -> bool {
+    let is_yaml = || str::from_utf8(value).is_ok_and(|text| text.contains("\nkind: ")) && Metadata::of(value).is_none();
+    value.starts_with(encryption::MAGIC) || value.starts_with(readable::CBOR_MAGIC) || is_yaml()
+}
+
+/// Returns the API version of an object in protobuf or JSON, without its group.
+pub fn version(value: &[u8]) -> Option<String> {
+    let TypeMeta { api_version } = match value.strip_prefix(PROTOBUF_MAGIC) {
+        Some(envelope) => Envelope::decode(envelope).ok()?.type_meta?,
+        None => serde_json::from_slice(value).ok()?,
+    };
+    Some(api_version.split_once('/')?.1.to_owned())
+}
+
 fn string_bytes<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<u8>>, D::Error> {
     Ok(Option::<String>::deserialize(deserializer)?.map(String::into_bytes))
 }
@@ -101,6 +127,13 @@ impl Metadata {
 
     pub fn is_terminating_value(value: &[u8]) -> bool {
         Self::of(value).is_some_and(|metadata| metadata.is_terminating())
+    }
+
+    /// Returns true if `record` may have a `deletionTimestamp` that cannot be read. The first version
+    /// of an object has none.
+    pub fn may_hide_termination(record: &Record) -> bool {
+        let value = record.value();
+        record.version() > 1 && (value.starts_with(encryption::MAGIC) || value.starts_with(readable::CBOR_MAGIC))
     }
 
     pub fn has_controller(&self) -> bool {

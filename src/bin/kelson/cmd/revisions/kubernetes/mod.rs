@@ -49,7 +49,7 @@ struct Object {
     /// The positions of the owners that are absent, and in the same plan.
     restored_owners: Vec<usize>,
     encryption_key: String,
-    /// The API version of a custom resource, without its group.
+    /// The API version, without its group.
     version: Option<String>,
     /// The keys of its Namespace, and of its definition, Node or volume.
     prerequisites: Vec<Vec<u8>>,

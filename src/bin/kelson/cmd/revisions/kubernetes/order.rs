@@ -6,11 +6,11 @@
 //!   each object is written after its owners.
 //! - The owners of an object that is encrypted or in CBOR are unknown. Such objects follow the others.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use kelson::proto::Record;
 
-use super::super::scan::{Differences, Source};
+use super::super::scan::{Difference, Differences, Source};
 use super::super::writer::Writer;
 use super::super::{Keys, failure};
 use super::layout::{NAMESPACES, Root};
@@ -32,11 +32,13 @@ pub struct Selection {
     ranges: Vec<Keys>,
     /// The Pods of a namespace.
     pods: Option<Keys>,
+    /// The UIDs of the objects that are gone, and are left to their controllers.
+    left_out: HashSet<String>,
 }
 
 impl Selection {
     pub fn of(keys: Keys) -> Self {
-        Self { ranges: vec![keys], pods: None }
+        Self { ranges: vec![keys], pods: None, left_out: HashSet::new() }
     }
 
     /// Selects the namespace `name` and its objects.
@@ -55,7 +57,31 @@ impl Selection {
         resources.sort_by_key(|resource| (resource.contains(&b'.'), WORKLOADS.contains(&resource.as_slice())));
         let objects = |resource: &[u8]| Keys::starting_with(&root.key(&[resource, name.as_bytes(), b"/"]));
         let ranges = resources.iter().map(|resource| objects(resource)).chain([namespace]).collect();
-        Ok(Self { ranges, pods: Some(objects(b"pods/")) })
+        let mut selection = Self { ranges, pods: Some(objects(b"pods/")), left_out: HashSet::new() };
+        let mut ranges = vec![objects(b"pods/")];
+        for _ in 0..CHAIN_MAX {
+            if !selection.leave_out(&ranges, [old, new]).await? {
+                break;
+            }
+            ranges.clone_from(&selection.ranges);
+        }
+        Ok(selection)
+    }
+
+    /// Adds the objects in `ranges` to `left_out`. Returns true if it has grown.
+    async fn leave_out(&mut self, ranges: &[Keys], [old, new]: [&Source<'_>; 2]) -> Result<bool, ExitError> {
+        let count = self.left_out.len();
+        let uid = |record: Record| Some(Metadata::of(record.value())?.uid);
+        for range in ranges {
+            let mut differences = Differences::new(range, old.clone(), new.clone());
+            while let Some(Difference { old, new }) = differences.next().await? {
+                let earlier = old.filter(|record| self.is_recreated(record)).and_then(uid);
+                if earlier != new.and_then(uid) {
+                    self.left_out.extend(earlier);
+                }
+            }
+        }
+        Ok(self.left_out.len() > count)
     }
 
     /// Passes the keys to `writer` by ascending depth, each range after the previous one has been
@@ -80,10 +106,14 @@ impl Selection {
         Ok(has_keys)
     }
 
-    /// A restored Pod would claim to be ready at an address that it no longer has.
+    /// A restored Pod would claim to be ready at an address that it no longer has. The garbage
+    /// collector would delete the objects that only such Pods own.
     fn is_recreated(&self, record: &Record) -> bool {
-        self.pods.as_ref().is_some_and(|pods| pods.contains(record.key()))
-            && Metadata::of(record.value()).is_some_and(|pod| pod.has_controller())
+        let Some(pods) = &self.pods else { return false };
+        let Some(metadata) = Metadata::of(record.value()) else { return false };
+        let owners = metadata.owners();
+        (pods.contains(record.key()) && metadata.has_controller())
+            || (!owners.is_empty() && owners.iter().all(|owner| self.left_out.contains(&owner.uid)))
     }
 }
 

@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use kelson::internal::readable::CBOR_MAGIC;
 use kelson::proto::Record;
+use serde_json::Value;
 
-use super::super::scan::{Difference, Source};
+use super::super::scan::{Difference, Scan, Source};
 use super::super::{Keys, failure, live};
 use super::allocations::{self, ADDRESSES, Allocation, BITMAPS};
 use super::encryption::{self, IDENTITY};
 use super::layout::{self, DEFAULT_ROOT, DEFINITIONS, NAMESPACES, NODES, Root, VOLUMES};
-use super::metadata::{Metadata, Owner, PROTOBUF_MAGIC, tree};
+use super::metadata::{Metadata, Owner, PROTOBUF_MAGIC, is_opaque, tree, version};
 use super::{Object, Objects};
 use crate::args::ExitError;
 use crate::args::quote::quote;
@@ -67,8 +67,7 @@ impl<'a> Review<'a> {
             };
         };
         let metadata = Metadata::of(value);
-        let is_yaml = || str::from_utf8(value).is_ok_and(|text| text.contains("\nkind: "));
-        if metadata.is_none() && !value.starts_with(encryption::MAGIC) && !value.starts_with(CBOR_MAGIC) && !is_yaml() {
+        if metadata.is_none() && !is_opaque(value) {
             return match (has_magic || self.has_api_server) && difference.old.is_some() {
                 true => Err("the API server cannot decode this value: pass another --to"),
                 false => Ok(()),
@@ -88,19 +87,14 @@ impl<'a> Review<'a> {
         if resource == NAMESPACES && metadata.is_none() && old.version() > 1 {
             return Err("it cannot be read, and its deletion may have begun: create it with kubectl");
         }
-        if let Some(current) = difference.new.as_ref().and_then(|record| Metadata::of(record.value())) {
-            if current.is_terminating() && (resource == NAMESPACES || resource == DEFINITIONS) {
-                return Err("it is still being deleted: wait until it is gone");
-            }
-            if resource == NAMESPACES && metadata.as_ref().is_some_and(|earlier| earlier.uid != current.uid) {
-                return Err("the namespace was created again: delete the new one, or leave it as it is");
-            }
+        if let Some(current) = &difference.new {
+            check_revert(resource, old, current)?;
         }
         let allocations = Allocation::all_of(resource, value)
             .ok_or("its ports and addresses cannot be read, and may be in use: create it with kubectl")?;
         let definition = self.root.definition(resource);
         let reference = REFERENCES.iter().find(|(from, ..)| *from == resource);
-        let fields = if definition.is_some() || reference.is_some() { tree(value) } else { None }.unwrap_or_default();
+        let fields = if reference.is_some() { tree(value) } else { None }.unwrap_or_default();
         let namespace = self.root.namespace(key).map(|name| self.root.key(&[NAMESPACES, name]));
         let referenced =
             reference.and_then(|(_, field, to)| Some(self.root.key(&[to, fields["spec"][field].as_str()?.as_bytes()])));
@@ -113,7 +107,7 @@ impl<'a> Review<'a> {
             restored_owners: Vec::new(),
             uid: metadata.map(|metadata| metadata.uid),
             encryption_key: encryption::key_name(value),
-            version: fields["apiVersion"].as_str().and_then(|text| Some(text.split_once('/')?.1.to_owned())),
+            version: version(value),
             prerequisites: [namespace, definition, referenced].into_iter().flatten().collect(),
             allocations,
         });
@@ -122,6 +116,8 @@ impl<'a> Review<'a> {
 
     /// Checks the objects against the cluster. The API server is known to have `configured_keys`.
     pub async fn finish(mut self, configured_keys: &[String]) -> Result<Objects, ExitError> {
+        self.check_deletions().await?;
+        self.check_versions().await?;
         self.check_encryption(configured_keys).await?;
         self.refusals.extend(allocations::find_taken(self.client, &self.root, &self.objects).await?);
         let mut lookups = Lookups::default();
@@ -137,14 +133,95 @@ impl<'a> Review<'a> {
         }
     }
 
-    async fn check_encryption(&mut self, configured_keys: &[String]) -> Result<(), ExitError> {
-        let mut names: BTreeMap<&[u8], BTreeSet<String>> = BTreeMap::new();
-        for object in self.objects.iter().filter(|object| !configured_keys.contains(&object.encryption_key)) {
-            names.entry(&object.resource).or_default().insert(object.encryption_key.clone());
+    /// Refuses to delete a Namespace or a definition whose objects would stay behind.
+    async fn check_deletions(&mut self) -> Result<(), ExitError> {
+        let current = Source::Cluster(self.client, 0);
+        let is_namespace = |key: &[u8]| self.root.resource(key) == Some(NAMESPACES);
+        let has_namespace = self.deleted.iter().any(|key| is_namespace(key));
+        let resources = if has_namespace { self.root.resources(&current).await? } else { BTreeSet::new() };
+        for key in &self.deleted {
+            let objects =
+                |resource: &Vec<u8>| Keys::starting_with(&self.root.key(&[resource, layout::name(key), b"/"]));
+            let contents = match self.root.resource(key) {
+                Some(NAMESPACES) => resources.iter().map(objects).collect(),
+                Some(DEFINITIONS) => Vec::from_iter(self.root.instances(key)),
+                _ => continue,
+            };
+            'contents: for keys in contents {
+                let mut scan = Scan::new(&keys, current.clone());
+                while let Some(record) = scan.next().await? {
+                    if !self.deleted.contains(record.key()) {
+                        let reason = format!("it still has {}: delete it with kubectl", quote(record.key()));
+                        self.refusals.insert(key.clone(), reason);
+                        break 'contents;
+                    }
+                }
+            }
         }
-        for (resource, names) in &mut names {
-            let keys = Keys::starting_with(&self.root.key(&[resource]));
-            *names = encryption::find_unused(&keys, std::mem::take(names), &Source::Cluster(self.client, 0)).await?;
+        self.deleted.retain(|key| !self.refusals.contains_key(key));
+        Ok(())
+    }
+
+    /// Refuses the built-in objects whose version Kubernetes may have removed. It keeps stable ones.
+    async fn check_versions(&mut self) -> Result<(), ExitError> {
+        let unstable = |object: &Object| {
+            let version = object.version.clone().filter(|name| name.contains("alpha") || name.contains("beta"));
+            version.filter(|_| self.root.definition(&object.resource).is_none())
+        };
+        let unused = self.find_unused(unstable, version).await?;
+        for Object { key, resource, version, .. } in &self.objects {
+            if let Some(version) = version
+                && unused.get(resource).is_some_and(|unused| unused.contains(version))
+            {
+                let reason = format!(
+                    "no current object of its resource is stored as {}, which may have been removed: create it with \
+                     kubectl",
+                    quote(version)
+                );
+                self.refusals.insert(key.clone(), reason);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns, by resource, the names that an object of the plan `needs` and no current value `uses`.
+    async fn find_unused(
+        &self,
+        needs: impl Fn(&Object) -> Option<String>,
+        uses: fn(&[u8]) -> Option<String>,
+    ) -> Result<BTreeMap<Vec<u8>, BTreeSet<String>>, ExitError> {
+        let mut unused: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        for object in &self.objects {
+            unused.entry(object.resource.clone()).or_default().extend(needs(object));
+        }
+        for (resource, names) in &mut unused {
+            let mut scan =
+                Scan::new(&Keys::starting_with(&self.root.key(&[resource])), Source::Cluster(self.client, 0));
+            while !names.is_empty()
+                && let Some(record) = scan.next().await?
+            {
+                if let Some(name) = uses(record.value()) {
+                    names.remove(&name);
+                }
+            }
+        }
+        Ok(unused)
+    }
+
+    async fn check_encryption(&mut self, configured_keys: &[String]) -> Result<(), ExitError> {
+        let needs = |object: &Object| Some(object.encryption_key.clone()).filter(|key| !configured_keys.contains(key));
+        let mut names = self.find_unused(needs, |value| Some(encryption::key_name(value))).await?;
+        let current = Source::Cluster(self.client, 0);
+        for (resource, names) in names.iter_mut().filter(|(_, names)| names.contains(IDENTITY)) {
+            let is_empty = current.first(&Keys::starting_with(&self.root.key(&[resource]))).await?.is_none();
+            let was_encrypted =
+                self.objects.iter().any(|one| one.resource == *resource && one.encryption_key != IDENTITY);
+            if is_empty
+                && !was_encrypted
+                && !(self.has_api_server && encryption::is_widespread(&self.root, &current).await?)
+            {
+                names.remove(IDENTITY);
+            }
         }
         for Object { key, resource, encryption_key: name, .. } in &self.objects {
             if names.get(resource.as_slice()).is_some_and(|unused| unused.contains(name)) {
@@ -160,7 +237,7 @@ impl<'a> Review<'a> {
         Ok(())
     }
 
-    /// Refuses objects whose Namespace, Node, volume or definition is gone.
+    /// Refuses objects whose Namespace, Node, volume or definition is gone, or no longer fits them.
     async fn check_prerequisites(&mut self, lookups: &mut Lookups) -> Result<(), ExitError> {
         let written: HashSet<&[u8]> = self.objects.iter().map(|object| object.key.as_slice()).collect();
         for object in &self.objects {
@@ -181,6 +258,9 @@ impl<'a> Review<'a> {
                     }
                     Prerequisite::Versions { has_lost_any: true, .. } if object.version.is_none() => {
                         format!("{} has lost a version, which may be this object's: add that again", name())
+                    }
+                    Prerequisite::Claimed { uid } if object.uid.as_ref() != Some(uid) => {
+                        format!("{} now belongs to another claim: remove its claimRef once that is gone", name())
                     }
                     _ => continue,
                 };
@@ -206,7 +286,10 @@ impl<'a> Review<'a> {
                     let has_lost_any = earlier.as_ref().and_then(versions).is_some_and(|all| !all.is_subset(&current));
                     Prerequisite::Versions { current, has_lost_any }
                 }
-                None => Prerequisite::Met,
+                None => match tree(record.value()).as_ref().and_then(claim_uid) {
+                    Some(uid) => Prerequisite::Claimed { uid: uid.to_owned() },
+                    None => Prerequisite::Met,
+                },
             },
             _ => Prerequisite::Gone,
         })
@@ -285,9 +368,49 @@ impl<'a> Review<'a> {
     }
 }
 
+/// Returns the reason for which `old` must not replace the `current` object.
+fn check_revert(resource: &[u8], old: &Record, current: &Record) -> Result<(), &'static str> {
+    if (resource == NAMESPACES || resource == DEFINITIONS) && Metadata::is_terminating_value(current.value()) {
+        return Err("it is still being deleted: wait until it is gone");
+    }
+    // The garbage collector would delete the dependents of the current UID.
+    let is_same = match (Metadata::of(old.value()), Metadata::of(current.value())) {
+        (Some(old), Some(current)) => old.uid == current.uid,
+        _ => old.create_revision() == current.create_revision(),
+    };
+    if !is_same {
+        return Err("it was created again: delete the new one with kubectl, or skip it");
+    }
+    if resource != DEFINITIONS && resource != VOLUMES {
+        return Ok(());
+    }
+    let (old, current) = tree(old.value())
+        .zip(tree(current.value()))
+        .ok_or("it cannot be read, and other objects may depend on its changes: edit it with kubectl")?;
+    let is_defined =
+        |name: &Value| old["spec"]["versions"].as_array().into_iter().flatten().any(|one| one["name"] == *name);
+    if !current["status"]["storedVersions"].as_array().into_iter().flatten().all(is_defined) {
+        return Err("it lacks a version in which objects are now stored: edit it with kubectl");
+    }
+    if current["status"]["phase"] == "Bound" && claim_uid(&old).is_some_and(|uid| Some(uid) != claim_uid(&current)) {
+        return Err("it now belongs to another claim: edit it with kubectl");
+    }
+    Ok(())
+}
+
+/// Returns the UID of a volume's claim, which is empty if the volume is only reserved.
+fn claim_uid(volume: &Value) -> Option<&str> {
+    let claim = &volume["spec"]["claimRef"];
+    claim.is_object().then(|| claim["uid"].as_str().unwrap_or_default())
+}
+
 enum Prerequisite {
     Met,
     Gone,
+    /// A volume with a `claimRef`. Any other claim that names it is lost.
+    Claimed {
+        uid: String,
+    },
     /// The versions in which a definition's objects can be read.
     Versions {
         current: BTreeSet<String>,
