@@ -6,11 +6,6 @@
 
 use prost::Message;
 
-use super::super::Keys;
-use super::super::scan::Source;
-use super::layout::{Root, SECRETS};
-use crate::args::ExitError;
-
 /// An encrypted value continues with `PROVIDER:VERSION:NAME:`.
 pub const MAGIC: &[u8] = b"k8s:enc:";
 /// The provider that reads unencrypted values.
@@ -32,16 +27,4 @@ pub fn key_name(value: &[u8]) -> String {
         Some(Ok(envelope)) => format!("{name}:{}", envelope.key_id),
         _ => name,
     }
-}
-
-/// Returns true if a resource other than Secrets is encrypted, so that an empty one may be too. Most
-/// configurations list only Secrets.
-pub async fn is_widespread(root: &Root, current: &Source<'_>) -> Result<bool, ExitError> {
-    for resource in root.resources(current).await?.iter().filter(|resource| *resource != SECRETS) {
-        let first = current.first(&Keys::starting_with(&root.key(&[resource]))).await?;
-        if first.is_some_and(|record| record.value().starts_with(MAGIC)) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }

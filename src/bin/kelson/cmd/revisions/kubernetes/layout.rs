@@ -8,16 +8,15 @@ use kelson::proto::Record;
 
 use super::super::scan::Source;
 use super::super::{Keys, failure, live};
-use super::metadata::{Metadata, PROTOBUF_MAGIC, is_opaque};
+use super::encryption;
+use super::metadata::{Metadata, NODES, PROTOBUF_MAGIC, is_opaque};
 use crate::args::ExitError;
 use crate::etcdctl::client::Client;
 
 pub const DEFAULT_ROOT: &str = "/registry/";
 pub const NAMESPACES: &[u8] = b"namespaces/";
-pub const NODES: &[u8] = b"minions/";
 pub const VOLUMES: &[u8] = b"persistentvolumes/";
-pub const SECRETS: &[u8] = b"secrets/";
-pub const SERVICES: &[u8] = b"services/specs/";
+const SECRETS: &[u8] = b"secrets/";
 pub const DEFINITIONS: &[u8] = b"apiextensions.k8s.io/customresourcedefinitions/";
 
 /// Limit on the resources, whose names are kept in memory.
@@ -80,6 +79,18 @@ impl Root {
     pub fn instances(&self, definition: &[u8]) -> Option<Keys> {
         let (plural, group) = str::from_utf8(name(definition)).ok()?.split_once('.')?;
         Some(Keys::starting_with(&self.key(&[group.as_bytes(), b"/", plural.as_bytes(), b"/"])))
+    }
+
+    /// Returns true if a resource other than Secrets is encrypted, so that an empty one may be too. Most
+    /// configurations list only Secrets.
+    pub async fn is_widely_encrypted(&self, current: &Source<'_>) -> Result<bool, ExitError> {
+        for resource in self.resources(current).await?.iter().filter(|resource| *resource != SECRETS) {
+            let first = current.first(&Keys::starting_with(&self.key(&[resource]))).await?;
+            if first.is_some_and(|record| record.value().starts_with(encryption::MAGIC)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Lists the resources that have any object, by reading one key of each.

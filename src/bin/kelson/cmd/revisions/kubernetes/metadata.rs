@@ -10,7 +10,10 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::encryption;
-use super::layout::{NODES, SERVICES};
+
+/// The two resources whose keys do not have the plural of their kind.
+pub const NODES: &[u8] = b"minions/";
+pub const SERVICES: &[u8] = b"services/specs/";
 
 pub const PROTOBUF_MAGIC: &[u8] = b"k8s\0";
 /// The token controller deletes a Secret with this annotation if that account does not exist.

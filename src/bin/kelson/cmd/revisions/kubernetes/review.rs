@@ -9,8 +9,8 @@ use super::super::scan::{Difference, Scan, Source};
 use super::super::{Keys, failure, live};
 use super::allocations::{self, ADDRESSES, Allocation, BITMAPS};
 use super::encryption::{self, IDENTITY};
-use super::layout::{self, DEFAULT_ROOT, DEFINITIONS, NAMESPACES, NODES, Root, VOLUMES};
-use super::metadata::{Metadata, Owner, PROTOBUF_MAGIC, is_opaque, tree, version};
+use super::layout::{self, DEFAULT_ROOT, DEFINITIONS, NAMESPACES, Root, VOLUMES};
+use super::metadata::{Metadata, NODES, Owner, PROTOBUF_MAGIC, is_opaque, tree, version};
 use super::{Object, Objects};
 use crate::args::ExitError;
 use crate::args::quote::quote;
@@ -216,10 +216,7 @@ impl<'a> Review<'a> {
             let is_empty = current.first(&Keys::starting_with(&self.root.key(&[resource]))).await?.is_none();
             let was_encrypted =
                 self.objects.iter().any(|one| one.resource == *resource && one.encryption_key != IDENTITY);
-            if is_empty
-                && !was_encrypted
-                && !(self.has_api_server && encryption::is_widespread(&self.root, &current).await?)
-            {
+            if is_empty && !was_encrypted && !(self.has_api_server && self.root.is_widely_encrypted(&current).await?) {
                 names.remove(IDENTITY);
             }
         }
