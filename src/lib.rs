@@ -89,7 +89,6 @@ cfg_if::cfg_if! {
         mod base;
         mod bootstrap;
         pub mod client;
-        mod compat;
         pub mod config;
         mod diagnosis;
         mod embed;
@@ -122,7 +121,5 @@ cfg_if::cfg_if! {
 
 #[doc(hidden)]
 pub use bootstrap::restore;
-#[doc(hidden)]
-pub use compat::{cipher, corrupt, rpc};
 pub use config::Config;
 pub use embed::{Error, Role, Server, Status, Subscription};

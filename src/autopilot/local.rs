@@ -51,7 +51,7 @@ pub struct Settings {
 impl Settings {
     /// Reads the settings from `config`. `mounts` is for the [`Profile`].
     pub fn new(config: &Config, founders: Vec<u64>, mounts: BTreeMap<String, String>) -> Self {
-        let (flags, cluster_token) = (config.autopilot(), token_digest(config));
+        let (flags, cluster_token) = (config.autopilot, token_digest(config));
         let verifies_peers =
             config.peer_tls.trusted_ca_file.is_some() && config.listen_peer_urls.iter().all(Url::is_tls);
         let has_grace_period =

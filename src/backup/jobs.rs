@@ -104,14 +104,14 @@ impl UploadContext {
     /// Creates a context that encrypts with the member's keys.
     pub fn new(node: Arc<Node>, store: Arc<dyn BackupStore>, config: &Config) -> Self {
         let has_key = config.encryption.key_file.is_some() || !config.encryption.kms.is_empty();
-        let may_compress = !has_key || config.compresses_encrypted();
+        let may_compress = !has_key || config.compresses_encrypted;
         Self {
             source: BackupSource::new(node.storage().clone()),
             store: EncryptedStore::new(store, node.storage().wal.cipher().cloned()),
             node,
             options: config.backup.clone(),
             compresses_segments: may_compress,
-            compresses_bases: may_compress && config.feature_gates.compresses_base_backups,
+            compresses_bases: may_compress && config.backup.compresses_bases,
             volume: VolumeGuard::new(config),
         }
     }

@@ -70,7 +70,7 @@ impl State {
     const fn new(is_embedded: bool, host: Option<Arc<Host>>) -> Self {
         let memory = Memory {
             limit_bytes: AtomicU64::new(u64::MAX),
-            hot_bytes: AtomicU64::new(u64::MAX),
+            hot_bytes: AtomicU64::new(0),
             is_granted: AtomicBool::new(false),
             is_tight: AtomicBool::new(false),
             reader_bytes: AtomicU64::new(0),
@@ -320,9 +320,9 @@ mod tests {
     }
 
     #[test]
-    fn zero_and_maximum_unset_hot_bytes() {
+    fn zero_unsets_hot_bytes() {
         MemberScope::new(true).enter(|| {
-            for (bytes, expected) in [(1, Some(1)), (0, None), (u64::MAX, None)] {
+            for (bytes, expected) in [(1, Some(1)), (0, None)] {
                 memory_budget::set_hot_bytes(bytes);
                 assert_eq!(memory_budget::hot_bytes(), expected);
             }

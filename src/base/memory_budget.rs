@@ -107,7 +107,7 @@ pub fn limit_bytes() -> u64 {
     member_scope::with(|scope| scope.memory().limit_bytes.load(Ordering::Relaxed))
 }
 
-/// Sets the current member's `--hot-bytes`. Both 0 and `u64::MAX` mean unset.
+/// Sets the current member's `--hot-bytes`. 0 means unset.
 pub fn set_hot_bytes(bytes: u64) {
     member_scope::with(|scope| scope.memory().hot_bytes.store(bytes, Ordering::Relaxed));
 }
@@ -115,7 +115,7 @@ pub fn set_hot_bytes(bytes: u64) {
 /// Returns the block cache size requested by [`set_hot_bytes`], if any.
 pub fn hot_bytes() -> Option<u64> {
     let bytes = member_scope::with(|scope| scope.memory().hot_bytes.load(Ordering::Relaxed));
-    (bytes != 0 && bytes != u64::MAX).then_some(bytes)
+    (bytes != 0).then_some(bytes)
 }
 
 /// Records whether the operator or a container has set the limit aside for the current member.

@@ -103,7 +103,7 @@ fn listed_members(config: &Config) -> BTreeMap<String, Vec<String>> {
 /// change the state to `existing` once there is data, which would leave no member to bootstrap.
 fn lists_recorded_members(config: &Config) -> bool {
     // A self-healing member bootstraps from its own record of the founders.
-    let Some(dir) = config.data_dir.as_ref().filter(|_| !config.autopilot().self_heal) else { return false };
+    let Some(dir) = config.data_dir.as_ref().filter(|_| !config.autopilot.self_heal) else { return false };
     // The flags are the remedy for an unreadable record.
     let record = fs::read(&RealDisk, &dir.join(FILE)).ok().and_then(|text| serde_json::from_slice(&text).ok());
     record.is_some_and(|record: Record| record.format == FORMAT && record.members == listed_members(config))

@@ -91,7 +91,7 @@ pub async fn apply_if_requested(
         .collect();
     if let Some(data_dir) = &storage.data_dir
         && data_dir.is_first_start_after_restore()
-        && config.autopilot().self_heal
+        && config.autopilot.self_heal
         && !others.is_empty()
     {
         warn_ignored("it may be left over from before the restore; start once without the flag before using it");

@@ -130,8 +130,8 @@ pub fn find_local(config: &Config, dir: &Path, was_restored: bool) -> Result<Vec
     let is_inside_member = dir.ends_with("member/snap") || dir.ends_with("member/wal");
     let etcd_db = (config.migrate_from_etcd && is_inside_member).then(|| dir.with_file_name("snap").join("db"));
     let etcd_db = etcd_db.filter(|db| db.metadata().is_ok_and(|file| file.len() > 0));
-    let named = config.startup().ignored_data_dirs.iter().find_map(|dir| data_dir::find_member_in(&RealDisk, dir));
-    let expects_import = config.migrate_from_etcd && !config.startup().is_import_optional;
+    let named = config.startup.ignored_data_dirs.iter().find_map(|dir| data_dir::find_member_in(&RealDisk, dir));
+    let expects_import = config.migrate_from_etcd && !config.startup.is_import_optional;
     let objections = [
         etcd_db.map(Objection::InsideEtcd),
         named.or_else(|| data_dir::find_member_nearby(&RealDisk, dir)).map(Objection::UnusedMember),

@@ -79,10 +79,10 @@ impl Settings {
     pub fn of(config: &Config) -> Self {
         Self {
             joins: config.initial_cluster_state == ClusterState::Existing,
-            is_applicant: config.autopilot().self_heal || config.autopilot().spare,
+            is_applicant: config.autopilot.self_heal || config.autopilot.spare,
             may_rejoin: self_heal::may_rejoin(config),
             may_resync: config.resync_from_peers,
-            restores_when_empty: config.startup().restore_when_empty,
+            restores_when_empty: config.startup.restore_when_empty,
         }
     }
 }

@@ -47,7 +47,7 @@ pub fn restore(
         let root = dir.root().to_owned();
         let cannot_write = |error: io::Error| Error::Config(format!("cannot write in {}: {error}", root.display()));
         let dir = dir.unlock(&config.encryption)?;
-        let snapshots = Snapshots::for_replacement(&dir, config.compresses_encrypted()).map_err(cannot_write)?;
+        let snapshots = Snapshots::for_replacement(&dir, config.compresses_encrypted).map_err(cannot_write)?;
         let (replayed, bump) = replay(snapshots.dir()).map_err(Error::Config)?;
         let initial = InitialState::new(config, header_of(&replayed, &source)?, &source, bump, is_replica)?;
         let keys = commit(replayed.store, &initial, &snapshots).map_err(cannot_write)?;

@@ -173,12 +173,6 @@ pub fn restore_replica(config: &Config, source: &Source, on_progress: &dyn Fn(u6
     restore_on(Arc::new(RealDisk), config, source, true, on_progress)
 }
 
-#[doc(hidden)]
-#[deprecated(note = "renamed to `restore_with_progress`")]
-pub fn restore_noting(config: &Config, source: &Source, on_progress: &dyn Fn(u64, u64)) -> Result<Restored, Error> {
-    restore_with_progress(config, source, on_progress)
-}
-
 /// Checks the target directories, so that a caller can fail before it prepares a source.
 ///
 /// # Errors
@@ -580,7 +574,7 @@ pub(crate) fn write_wal_and_snapshot(
     suffix: LogSuffix,
 ) -> Result<(), String> {
     write_wal(dir, member_id, content.applied_state(), suffix)?;
-    Snapshots::for_replacement(dir, config.compresses_encrypted())
+    Snapshots::for_replacement(dir, config.compresses_encrypted)
         .and_then(|snapshots| snapshots.save_initial(content))
         .map_err(|error| error.to_string())
 }

@@ -44,10 +44,6 @@ pub(crate) use route::{ChannelPool, Route};
 pub use txn::{Compare, Op, Txn, TxnResponse};
 pub use watch::{Event, Watch};
 
-/// The result of a transaction.
-#[deprecated(note = "renamed to `TxnResponse`")]
-pub type TxnAnswer = TxnResponse;
-
 /// Default timeout per call, so that a test fails instead of hanging.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 

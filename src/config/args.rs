@@ -101,7 +101,7 @@ impl Config {
                 values::check_ignored_retention(&mut builder, name, false, &mistake);
             }
             let named_dir = ignored.config.data_dir.clone().filter(|_| ignored.is_given("data-dir"));
-            builder.config.startup_mut().ignored_data_dirs.extend(named_dir);
+            builder.config.startup.ignored_data_dirs.extend(named_dir);
             let has_variables = env.iter().any(|(name, value)| name != CONFIG_FILE_VARIABLE && !value.is_empty());
             if has_variables || !ignored.given().is_empty() || !deferred.is_empty() {
                 builder.warn(format!("flags and environment are ignored, because the file {path} is given"));
@@ -124,7 +124,7 @@ impl Config {
         // This covers a misspelt variable, and the right one beside a file.
         let named_dirs = env.iter().filter(|(name, value)| name.contains("DATA") && !value.is_empty());
         let named_dirs = named_dirs.map(|(_, value)| value.into());
-        builder.config.startup_mut().ignored_data_dirs.extend(named_dirs);
+        builder.config.startup.ignored_data_dirs.extend(named_dirs);
         legacy::apply(&mut builder).map_err(Error::Invalid)?;
         variables::check(&mut builder, raw_env, config_file.is_some());
         protections::check_dependents(&mut builder);
@@ -179,10 +179,9 @@ struct RawFlag {
 /// dashes. A boolean flag takes a value only after `=`.
 fn split_args(args: impl IntoIterator<Item = OsString>) -> Result<Vec<RawFlag>, Error> {
     let mut raw_flags = Vec::new();
-    let args = args.into_iter().map(|arg| {
+    let mut args = args.into_iter().map(|arg| {
         arg.into_string().map_err(|arg| Error::Usage(format!("argument {} is not valid UTF-8", arg.display())))
     });
-    let mut args = args.peekable();
     while let Some(arg) = args.next() {
         let arg = arg?;
         let Some(name) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')).filter(|name| !name.is_empty())
@@ -205,10 +204,7 @@ fn split_args(args: impl IntoIterator<Item = OsString>) -> Result<Vec<RawFlag>, 
             Some((name, value)) => (name.to_owned(), Some(value.to_owned())),
             None => (name.to_owned(), None),
         };
-        if value.is_none() && legacy::takes_value(&name) {
-            // Released versions of kelson accept these flags without a value.
-            value = args.next_if(|next| next.as_ref().is_ok_and(|next| !next.starts_with('-'))).transpose()?;
-        } else if value.is_none() && needs_value(&name)? {
+        if value.is_none() && needs_value(&name)? {
             value =
                 Some(args.next().transpose()?.ok_or_else(|| Error::Usage(format!("flag needs an argument: -{name}")))?);
         }
@@ -228,7 +224,7 @@ fn needs_value(name: &str) -> Result<bool, Error> {
         _ if gate_for_legacy_flag(name).is_some() => Ok(false),
         _ => {
             let flag = find_flag(name)?;
-            Ok(!flag.is_bool() && !flags::is_old(flag))
+            Ok(if flags::is_old(flag) { legacy::takes_value(name) } else { !flag.is_bool() })
         }
     }
 }

@@ -38,14 +38,8 @@ impl Default for Autopilot {
 }
 
 impl Config {
-    /// Returns the settings for automatic repair.
-    pub fn autopilot(&self) -> &Autopilot {
-        &self.feature_gates.autopilot
-    }
-
-    /// Returns the settings for automatic repair, to change them. They are stored with the other
-    /// optional features, so assigning a new value to [`Config::feature_gates`] replaces them.
+    /// Returns [`Config::autopilot`], to change it.
     pub fn autopilot_mut(&mut self) -> &mut Autopilot {
-        &mut self.feature_gates.autopilot
+        &mut self.autopilot
     }
 }

@@ -190,7 +190,7 @@ impl ConfigBuilder {
 
     /// Sets `--leader-priority`.
     pub fn set_leader_priority(&mut self, text: &str) -> Result<(), String> {
-        self.config.autopilot_mut().leader_priority = Some(parse_uint_up_to(text, u32::MAX.into())? as u32);
+        self.config.autopilot.leader_priority = Some(parse_uint_up_to(text, u32::MAX.into())? as u32);
         Ok(())
     }
 
@@ -500,7 +500,7 @@ impl ConfigBuilder {
             return Err(self.errors.join("\n"));
         }
         self.derive_defaults();
-        self.config.autopilot_mut().is_replace_dead_after_given = self.is_given("replace-dead-after");
+        self.config.autopilot.is_replace_dead_after_given = self.is_given("replace-dead-after");
         self.check_urls()?;
         self.check_tls()?;
         self.check_discovery()?;
@@ -527,8 +527,8 @@ impl ConfigBuilder {
         self.config.check_backups_and_audit_log()?;
         self.config.check_restore()?;
         let used_dirs = [self.config.data_dir.clone(), self.config.wal_dir.clone()];
-        self.config.startup_mut().ignored_data_dirs.retain(|dir| used_dirs.iter().flatten().all(|used| used != dir));
-        self.config.migrate_from_etcd |= self.config.startup().is_import_optional;
+        self.config.startup.ignored_data_dirs.retain(|dir| used_dirs.iter().flatten().all(|used| used != dir));
+        self.config.migrate_from_etcd |= self.config.startup.is_import_optional;
         self.check_tracing()?;
         // As in etcd, 0 selects the default for each of the following settings.
         let (config, defaults) = (&mut self.config, Config::default());

@@ -27,7 +27,7 @@ pub fn check(config: &Config) -> Result<(), String> {
     check_spare(config)?;
     let Some(urls) = config.initial_cluster.get(&config.name) else {
         // Such a member can only join, so it may share the founders' list.
-        if (config.autopilot().self_heal || config.autopilot().spare) && !config.initial_cluster.is_empty() {
+        if (config.autopilot.self_heal || config.autopilot.spare) && !config.initial_cluster.is_empty() {
             return Ok(());
         }
         return Err(format!("couldn't find local name \"{}\" in the initial cluster configuration", config.name));
@@ -65,7 +65,7 @@ pub fn v2_refusal(settings: &BTreeMap<&'static str, String>) -> Option<String> {
 }
 
 fn check_spare(config: &Config) -> Result<(), String> {
-    if config.autopilot().spare && config.initial_cluster.keys().all(|name| *name == config.name) {
+    if config.autopilot.spare && config.initial_cluster.keys().all(|name| *name == config.name) {
         return Err("--spare needs the other members in --initial-cluster".to_owned());
     }
     Ok(())

@@ -129,7 +129,7 @@ fn parse(text: &str) -> Result<ConfigBuilder, String> {
             check_unapplied(&mut builder, pair);
         }
     }
-    builder.config.startup_mut().ignored_data_dirs = possible_data_dirs(&document);
+    builder.config.startup.ignored_data_dirs = possible_data_dirs(&document);
     Ok(builder)
 }
 

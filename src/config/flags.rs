@@ -734,13 +734,13 @@ const EXTENSIONS: &[Flag] = &[
     Flag::extension(
         "migrate-from-etcd-if-present",
         "false",
-        Kind::Bool(|b| &mut b.config.startup_mut().is_import_optional),
+        Kind::Bool(|b| &mut b.config.startup.is_import_optional),
         "Like --migrate-from-etcd, but a member that finds nothing to import may create a new cluster.",
     ),
     Flag::extension(
         "restore-from",
         "",
-        Kind::Text(|b| &mut b.config.startup_mut().restore_from),
+        Kind::Text(|b| &mut b.config.startup.restore_from),
         "Restore the cluster once, from a backup location, a snapshot file, the client URLs of a running etcd, or \
          `survivor`, the member with the newest data. It begins when every member in --initial-cluster has been \
          started with the same settings. Old data is moved aside. The flag can stay set.",
@@ -748,51 +748,51 @@ const EXTENSIONS: &[Flag] = &[
     Flag::extension(
         "restore-at",
         "",
-        Kind::Text(|b| &mut b.config.startup_mut().restore_at),
+        Kind::Text(|b| &mut b.config.startup.restore_at),
         "The revision or time to restore, which discards all later writes. Without it, the members stop if one of \
          them or their backups may have later writes than the source.",
     ),
     Flag::extension(
         "restore-id",
         "",
-        Kind::Text(|b| &mut b.config.startup_mut().restore_id),
+        Kind::Text(|b| &mut b.config.startup.restore_id),
         "A label for the restore, such as today's date. Every later restore needs a new one.",
     ),
     Flag::extension(
         "restore-replica",
         "false",
-        Kind::Bool(|b| &mut b.config.startup_mut().restore_replica),
+        Kind::Bool(|b| &mut b.config.startup.restore_replica),
         "Restore as the target of kelson migrate --to: keep the revision, reject other writes, and let no lease \
          expire.",
     ),
     Flag::extension(
         "restore-cacert",
         "",
-        Kind::Path(|b| &mut b.config.startup_mut().restore_client.ca_file),
+        Kind::Path(|b| &mut b.config.startup.restore_client.ca_file),
         "CA certificates for verifying the etcd in --restore-from.",
     ),
     Flag::extension(
         "restore-cert",
         "",
-        Kind::Path(|b| &mut b.config.startup_mut().restore_client.cert_file),
+        Kind::Path(|b| &mut b.config.startup.restore_client.cert_file),
         "Client certificate to present to the etcd in --restore-from.",
     ),
     Flag::extension(
         "restore-key",
         "",
-        Kind::Path(|b| &mut b.config.startup_mut().restore_client.key_file),
+        Kind::Path(|b| &mut b.config.startup.restore_client.key_file),
         "Private key for --restore-cert.",
     ),
     Flag::extension(
         "restore-user",
         "",
-        Kind::Text(|b| &mut b.config.startup_mut().restore_client.user),
+        Kind::Text(|b| &mut b.config.startup.restore_client.user),
         "NAME:PASSWORD of a user with the root role in the etcd in --restore-from.",
     ),
     Flag::extension(
         "restore-when-empty",
         "false",
-        Kind::Bool(|b| &mut b.config.startup_mut().restore_when_empty),
+        Kind::Bool(|b| &mut b.config.startup.restore_when_empty),
         "Whenever this single member has no data, restore the newest backup in its own backup location.",
     ),
     Flag::extension(
@@ -805,20 +805,20 @@ const EXTENSIONS: &[Flag] = &[
     Flag::extension(
         "self-heal",
         "false",
-        Kind::Bool(|b| &mut b.config.autopilot_mut().self_heal),
+        Kind::Bool(|b| &mut b.config.autopilot.self_heal),
         "If this member's data is missing or corrupt, rejoin the cluster under a new ID. A new cluster is \
          bootstrapped only when every member in --initial-cluster reports that it has no data.",
     ),
     Flag::extension(
         "spare",
         "false",
-        Kind::Bool(|b| &mut b.config.autopilot_mut().spare),
+        Kind::Bool(|b| &mut b.config.autopilot.spare),
         "Join as a learner that the leader promotes in place of a dead voter.",
     ),
     Flag::extension(
         "replace-dead-after",
         "5m",
-        Kind::Duration(|b| &mut b.config.autopilot_mut().replace_dead_after),
+        Kind::Duration(|b| &mut b.config.autopilot.replace_dead_after),
         "Time for which a voter must be unreachable before a spare replaces it; 0 means never. If members differ, \
          the longest value that is set applies.",
     ),
@@ -952,7 +952,7 @@ const EXTENSIONS: &[Flag] = &[
     Flag::extension(
         "encryption-compress",
         "false",
-        Kind::Bool(|b| &mut b.config.feature_gates.compresses_encrypted),
+        Kind::Bool(|b| &mut b.config.compresses_encrypted),
         "Compress data files and backups before encrypting them. This saves space, but the compressed lengths \
          reveal information about the values.",
     ),
@@ -967,7 +967,7 @@ const EXTENSIONS: &[Flag] = &[
     Flag::extension(
         "backup-compress-snapshots",
         "false",
-        Kind::Bool(|b| &mut b.config.feature_gates.compresses_base_backups),
+        Kind::Bool(|b| &mut b.config.backup.compresses_bases),
         "Compress base backups, which etcd's tools then cannot read directly. With encryption at rest, it \
          takes effect only with --encryption-compress.",
     ),

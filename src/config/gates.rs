@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use super::Autopilot;
 use super::go_parse::parse_bool;
 
 /// The definition of an etcd feature gate.
@@ -89,25 +88,11 @@ const fn supported(gate: Gate) -> Gate {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FeatureGates {
     gates: BTreeMap<&'static str, bool>,
-    /// Stored here because a new field of `Config` would break programs that name all its fields.
-    pub(super) autopilot: Autopilot,
-    /// `--encryption-compress`, stored here for the same reason.
-    pub(super) compresses_encrypted: bool,
-    /// `--backup-compress-snapshots`, stored here for the same reason.
-    pub(crate) compresses_base_backups: bool,
-    /// The settings for restores and imports, stored here for the same reason.
-    pub(super) startup: super::Startup,
 }
 
 impl Default for FeatureGates {
     fn default() -> Self {
-        Self {
-            gates: GATES.iter().map(|gate| (gate.name, gate.default)).collect(),
-            autopilot: Autopilot::default(),
-            compresses_encrypted: false,
-            compresses_base_backups: false,
-            startup: super::Startup::default(),
-        }
+        Self { gates: GATES.iter().map(|gate| (gate.name, gate.default)).collect() }
     }
 }
 

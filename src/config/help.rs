@@ -95,13 +95,6 @@ pub fn set_commit(commit: Option<&'static str>) {
     CHECKOUT_COMMIT.get_or_init(|| commit);
 }
 
-/// Returns kelson's version, with the commit only for a release. All binaries that link the same
-/// build of the library return the same value.
-#[deprecated(note = "use `display_version`")]
-pub fn build() -> String {
-    with_commit(RELEASE_COMMIT)
-}
-
 /// Returns kelson's version and commit, also for a development build. For display only.
 pub fn display_version() -> String {
     with_commit(commit())

@@ -46,9 +46,6 @@ use std::time::Duration;
 pub use args::{Error, Parsed};
 pub use audit::{AuditFilter, AuditLog};
 pub use autopilot::{Autopilot, DEFAULT_REPLACE_DEAD_AFTER};
-// The former path of `logging`, for programs written against an earlier release.
-#[doc(hidden)]
-pub use crate::internal::logging;
 pub use gates::FeatureGates;
 pub use log::{Log, LogFormat, LogLevel, LogOutput, Recent, Rotation};
 pub use startup::Startup;
@@ -251,6 +248,12 @@ pub struct Config {
     /// etcd's feature gates.
     pub feature_gates: FeatureGates,
 
+    /// Self-healing, spares and leader placement. Kelson extension.
+    pub autopilot: Autopilot,
+    /// Restores and imports at a start. Kelson extension.
+    pub startup: Startup,
+    /// Compress data before it is encrypted, which reveals its compressed length. Kelson extension.
+    pub compresses_encrypted: bool,
     /// Serve the status page at `/ui`. Kelson extension.
     pub enable_ui: bool,
     /// URL of the fault injection API, for the status page. Set by `kelson dev`; there is no flag.
@@ -315,6 +318,8 @@ pub struct Backup {
     pub log_interval: Duration,
     /// Length of the window for point-in-time restore. Must not be zero.
     pub retention: Duration,
+    /// Compress the full snapshots too, which etcd's tools then cannot read.
+    pub compresses_bases: bool,
 }
 
 impl Backup {
@@ -332,6 +337,7 @@ impl Default for Backup {
             interval: Duration::from_secs(6 * 60 * 60),
             log_interval: Duration::from_secs(5),
             retention: Duration::from_secs(7 * 24 * 60 * 60),
+            compresses_bases: false,
         }
     }
 }
@@ -592,6 +598,9 @@ impl Default for Config {
             audit_log: AuditLog::default(),
             settings: BTreeMap::new(),
             feature_gates: FeatureGates::default(),
+            autopilot: Autopilot::default(),
+            startup: Startup::default(),
+            compresses_encrypted: false,
             enable_ui: false,
             control_url: None,
             io_threads: 0,
@@ -607,24 +616,6 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Has no effect on how files are read, because no file is memory-mapped. Sets `hot_bytes` to
-    /// `u64::MAX`, which selects the default size of the block cache.
-    #[must_use]
-    pub fn without_mapped_files(self) -> Self {
-        Self { hot_bytes: u64::MAX, ..self }
-    }
-
-    /// Returns false after [`Config::without_mapped_files`]. No file is mapped in either case.
-    pub fn maps_files(&self) -> bool {
-        self.hot_bytes != u64::MAX
-    }
-
-    /// Returns true if data files are compressed before they are encrypted, which reveals their
-    /// compressed lengths. Assigning a new value to [`Config::feature_gates`] replaces this setting.
-    pub fn compresses_encrypted(&self) -> bool {
-        self.feature_gates.compresses_encrypted
-    }
-
     /// Returns the source address for outgoing peer connections, which peers may check against this
     /// member's certificate. `None` lets the kernel choose.
     ///

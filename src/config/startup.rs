@@ -33,20 +33,9 @@ pub struct Startup {
 }
 
 impl Config {
-    /// Returns the settings for restores and imports.
-    pub fn startup(&self) -> &Startup {
-        &self.feature_gates.startup
-    }
-
-    /// Returns the settings for restores and imports, to change them. They are stored with the other
-    /// optional features, so assigning a new value to [`Config::feature_gates`] replaces them.
-    pub fn startup_mut(&mut self) -> &mut Startup {
-        &mut self.feature_gates.startup
-    }
-
     /// Checks that the restore settings fit together.
     pub(crate) fn check_restore(&self) -> Result<(), String> {
-        let startup = self.startup();
+        let startup = &self.startup;
         let (is_requested, when_empty) = (!startup.restore_from.is_empty(), startup.restore_when_empty);
         let has_options = !startup.restore_at.is_empty() || !startup.restore_id.is_empty() || startup.restore_replica;
         let has_backups = self.backup.dir.is_some() || !self.backup.url.is_empty();

@@ -62,7 +62,7 @@ impl Config {
             io_threads: 1,
             ..Self::default()
         };
-        config.without_mapped_files().with_absolute_paths()
+        config.with_absolute_paths()
     }
 
     /// Resolves the storage paths, because the host may change its working directory while the

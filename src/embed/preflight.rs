@@ -60,7 +60,7 @@ pub(super) fn examine(config: &mut Config, resumed: Result<(), bootstrap::Error>
         return Ok(findings);
     };
     findings.restores = cluster_restore::recorded_marks(config)?;
-    let status = Setting::of(config.startup()).map(|setting| setting.status(&findings.restores));
+    let status = Setting::of(&config.startup).map(|setting| setting.status(&findings.restores));
     if status == Some(Status::Changed) {
         return Err(Error::Initial(
             "the cluster has been restored before, and the --restore-* settings have changed since. If they are left \
@@ -102,7 +102,7 @@ pub(super) fn examine(config: &mut Config, resumed: Result<(), bootstrap::Error>
     }
     findings.evidence.settings = Settings::of(config);
     // The backups may yet overrule an objection.
-    let may_restore = config.startup().restore_when_empty && findings.evidence.directory == Directory::Empty;
+    let may_restore = config.startup.restore_when_empty && findings.evidence.directory == Directory::Empty;
     if !may_restore && findings.decide(config)? == Plan::Join && !findings.needs_discovery {
         identity::check_can_join(config)?;
     }

@@ -66,7 +66,7 @@ impl Start {
         let has_used_force_flag = force_new_cluster::drop_used_flag(&mut config);
         let resumed = rejoin::resume(&config);
         let findings = preflight::examine(&mut config, resumed)?;
-        if !config.startup().restore_from.is_empty() && !findings.evidence.has_pending_restore {
+        if !config.startup.restore_from.is_empty() && !findings.evidence.has_pending_restore {
             cluster_restore::log_used_setting();
         }
         listeners::addresses(&config)?;
@@ -219,7 +219,7 @@ impl Start {
 
     /// Looks for objections to a member that has a store, but has never served it.
     async fn gather_for_member(&mut self, storage: &MemberStorage, overrides: &Overrides) -> Result<(), Error> {
-        let (config, restore) = (&self.config, Setting::of(self.config.startup()));
+        let (config, restore) = (&self.config, Setting::of(&self.config.startup));
         let was_restored = storage.data_dir.as_ref().map_or(Ok(false), |dir| dir.was_restored())?;
         if was_restored {
             cluster_guards::reject_split_restore(config, storage)?;
@@ -249,7 +249,7 @@ impl Start {
     /// Asks the peers for an ID. Returns `None` if the evidence has changed meanwhile.
     async fn apply(&self, objection: Option<Objection>) -> Result<Option<Identity>, Error> {
         let config = &self.config;
-        if config.autopilot().self_heal && config.initial_cluster_state == ClusterState::New {
+        if config.autopilot.self_heal && config.initial_cluster_state == ClusterState::New {
             // Such an applicant creates the directory before it waits for its peers.
             first_start::save(config)?;
         }
@@ -306,7 +306,7 @@ impl Start {
     }
 
     async fn restore(&self) -> Result<(), bootstrap::Error> {
-        let setting = Setting::of(self.config.startup()).expect("a pending restore has a setting");
+        let setting = Setting::of(&self.config.startup).expect("a pending restore has a setting");
         Restore::run(&self.config, self.data_dir(), setting, &self.transports, &self.dial, self.backups.clone()).await
     }
 

@@ -20,7 +20,3 @@ pub mod transfer_pace;
 pub mod wal;
 pub mod write_budget;
 pub mod write_gate;
-
-// Former names, under which programs reach the error types that `kelson::Error` wraps.
-#[doc(hidden)]
-pub use self::{backend as engine, etcd_snapshot as etcd_file, wal as log};

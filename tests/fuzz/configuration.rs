@@ -96,7 +96,7 @@ impl Target for Configuration {
             }
         };
         if let Ok(Parsed::Run { config, .. }) = &parsed {
-            tls::check(&mut config.clone()).expect("what the flags accept is checked");
+            tls::check(config).expect("what the flags accept is checked");
             let _ids = (config.member_id(), config.cluster_id());
             for url in config.listen_client_urls.iter().chain(&config.listen_peer_urls) {
                 let _address = url.listen_address();

@@ -10,7 +10,7 @@ type Layers = &'static [&'static [&'static str]];
 
 /// The library. The binary is a separate crate above all of these.
 const KELSON: Layers = &[
-    &["internal", "compat"],
+    &["internal"],
     &["testing"],
     &["offline"],
     &["embed"],
@@ -60,9 +60,6 @@ const SIM: Layers = &[
     &["determinism", "invariant", "plan", "services", "trace", "writer_thread"],
 ];
 
-/// The only upward import. It keeps the released path `config::logging` working.
-const RELEASED_REEXPORT: (&str, &str) = ("src/config/mod.rs", "crate::internal::logging;");
-
 /// The only siblings that may use each other: a node is a leaf or a branch, and a branch has nodes.
 const MUTUALLY_RECURSIVE: [&str; 2] = ["state::mvcc::key_index::branch", "state::mvcc::key_index::node"];
 
@@ -91,9 +88,7 @@ fn upward_imports(root: &str, sources: &[Source], layers: Layers) -> Vec<String>
         for path in paths::within_crate(source, root) {
             let Some(name) = path.segments.first() else { continue };
             let used = *reexports.get(name).unwrap_or(name);
-            let (file, import) = RELEASED_REEXPORT;
-            let is_exempt = source.path == file && source.code[path.offset..].starts_with(import);
-            if used != module && !is_exempt && depth(used).is_some_and(|depth| depth <= own_depth) {
+            if used != module && depth(used).is_some_and(|depth| depth <= own_depth) {
                 findings.push(source.finding(path.offset, &format!("`{used}` is not below `{module}`")));
             }
         }
@@ -160,12 +155,12 @@ fn detects_upward_and_same_layer_imports() {
         Source::new("src/raft/a.rs", "use crate::raft::b;\nuse crate::{\n    base,\n    api::X,\n};"),
         Source::new("src/lease/mod.rs", "use super::backup;"),
         Source::new("src/net/mod.rs", "fn f() -> crate::Error {}"),
-        Source::new("src/config/mod.rs", "pub use crate::internal::logging;\nuse crate::logging;"),
+        Source::new("src/config/mod.rs", "use crate::logging;"),
         Source::new("src/new.rs", ""),
     ];
     assert_eq!(
         locations(&upward_imports(SRC, &sources, KELSON)),
-        ["src/raft/a.rs:2", "src/lease/mod.rs:1", "src/net/mod.rs:1", "src/config/mod.rs:2", "src/new.rs"]
+        ["src/raft/a.rs:2", "src/lease/mod.rs:1", "src/net/mod.rs:1", "src/config/mod.rs:1", "src/new.rs"]
     );
 }
 

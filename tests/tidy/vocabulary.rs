@@ -29,8 +29,6 @@ const REJECTED: &[(&[&str], &str)] = &[
 const ALLOWED: &[(&str, &str)] = &[
     // A released variant of `client::Error`. Variants cannot have aliases.
     ("NobodyRuns", SRC),
-    // Deprecated aliases of released methods.
-    ("fn patience", "src/compat.rs"),
     // A file name in the data directories of earlier releases.
     ("\"records/hibernated\"", "src/persist/upgrade"),
     // A mutant. `jepsen prove --only` and an environment variable select it by this name.
@@ -86,6 +84,6 @@ fn detects_words_in_prose_and_identifiers() {
 
 #[test]
 fn accepts_longer_words_and_released_names() {
-    let text = "// The history recommends this.\nfn patience() { Error::NobodyRuns }";
-    expect_none(&rejected_words(&[Source::new("src/compat.rs", text)]));
+    let text = "// The history recommends this.\nfn run() { Error::NobodyRuns }";
+    expect_none(&rejected_words(&[Source::new("src/a.rs", text)]));
 }

@@ -92,7 +92,7 @@ pub fn resume(config: &Config) -> Result<(), Error> {
     let Some(dir) = config.data_dir.as_ref().map(|dir| lifecycle(config, dir)) else { return Ok(()) };
     dir.discard_staging()?;
     let Some(staged) = dir.uninstalled_member()? else { return Ok(()) };
-    if config.startup().restore_from.is_empty() && !config.startup().restore_when_empty {
+    if config.startup.restore_from.is_empty() && !config.startup.restore_when_empty {
         return Err(Error::Initial(format!(
             "a restore was interrupted while it moved {} into place: start this member with the same --restore-from \
              to finish it",
@@ -179,7 +179,7 @@ impl Restore {
         let mut log_again_at = Instant::now();
         loop {
             let members = self.survey(&own).await;
-            let from_survivor = self.config.startup().restore_from == SURVIVOR;
+            let from_survivor = self.config.startup.restore_from == SURVIVOR;
             match agreement::next_step(&self.config.name, &members, from_survivor) {
                 Step::Wait(reason) => {
                     if self.responder.set_needs(&reason) || Instant::now() >= log_again_at {
@@ -209,7 +209,7 @@ impl Restore {
         let mut report = RestoreReport {
             id: self.setting.id,
             member_list: config.cluster_id(),
-            is_spare: config.autopilot().spare,
+            is_spare: config.autopilot.spare,
             has_used_point: self.setting.has_used_point(&self.dir.restores()?),
             ..RestoreReport::default()
         };
@@ -320,7 +320,7 @@ impl Restore {
     async fn follow(self: &Arc<Self>, own: &RestoreReport, cluster: RestoredCluster) -> Result<(), Error> {
         let RestoredCluster { id: cluster_id, marks, .. } = cluster;
         let is_agreed = marks.contains(&self.setting.data_mark(&self.config.name, own));
-        if own.data.is_some() && !is_agreed && self.config.startup().restore_at.is_empty() {
+        if own.data.is_some() && !is_agreed && self.config.startup.restore_at.is_empty() {
             return Err(refusal(
                 "another member has been restored, but this one has taken writes since then. To keep them, move the \
                  restored member's data away, and restore from survivor with a new --restore-id",

@@ -78,12 +78,12 @@ pub(super) async fn stage(
     members: &Members,
     backups: Option<Arc<dyn BackupStore>>,
 ) -> Result<(), String> {
-    let (from, at) = (&config.startup().restore_from, config.startup().restore_at.trim());
+    let (from, at) = (&config.startup.restore_from, config.startup.restore_at.trim());
     let context = |reason: String| format!("--restore-from={from} on {}: {reason}", config.name);
     let point =
         (!at.is_empty()).then(|| parse_at(at)).transpose().map_err(|reason| format!("--restore-at: {reason}"))?;
     let source = Source::of(from).map_err(context)?;
-    if config.startup().restore_replica && source != Source::Etcd {
+    if config.startup.restore_replica && source != Source::Etcd {
         return Err("--restore-replica needs a running etcd as the source; if it is left over, remove it".to_owned());
     }
     agreement::check_no_unused_member(members)?;
@@ -116,7 +116,7 @@ pub(super) async fn stage(
     }
     let (config, scratch) = (config.clone(), staging.scratch.clone());
     let restore = move || {
-        let from = &config.startup().restore_from;
+        let from = &config.startup.restore_from;
         let restored = match source {
             Source::Backups => job.restore_backups(from, |meta, voters| job.check(meta, voters)),
             Source::File => job.restore_file(from.into()),
@@ -195,7 +195,7 @@ impl Job {
             revision: meta.revision,
             auth: (auth.revision(), auth.is_enabled()),
             member_count: if is_own_cluster { voters.len() } else { 0 },
-            is_survivor: self.config.startup().restore_from == SURVIVOR,
+            is_survivor: self.config.startup.restore_from == SURVIVOR,
         };
         let risks = agreement::find_risks(chosen, &self.members, &self.backups_revision());
         let advice = match self.point {
@@ -229,7 +229,7 @@ impl Job {
         check: impl Fn(&Meta, &[Vec<String>]) -> Result<(), String>,
     ) -> Result<Restored, String> {
         let (store, catalog) = backup::open(from, &self.config.encryption)?;
-        let is_replica = self.config.startup().restore_replica;
+        let is_replica = self.config.startup.restore_replica;
         let restored = replayed_restore::restore(&self.config, is_replica, |files| {
             let workspace = Workspace::new(files.clone(), files.path());
             let found = restore_in(&*store, &catalog, self.point.unwrap_or(RestorePoint::Newest), &workspace)?;
@@ -253,7 +253,7 @@ impl Job {
         let voters = members.into_iter().filter(|member| !member.is_learner).map(|member| member.peer_urls);
         self.check(&meta, &Vec::from_iter(voters))?;
         source.bump_revision = Some(self.bump(revision, 0));
-        let restored = match self.config.startup().restore_replica {
+        let restored = match self.config.startup.restore_replica {
             true => restore::restore_replica(&self.config, &source, &|_, _| ()),
             false => restore::restore(&self.config, &source),
         };
@@ -291,7 +291,7 @@ fn export_own_data(config: &Config, members: &Members, scratch: &Path, file: &Pa
 
 /// Saves a snapshot of the running etcd at `--restore-from` to `file`.
 async fn download(config: &Config, file: &Path) -> Result<(), String> {
-    let startup = config.startup();
+    let startup = &config.startup;
     let endpoints = startup.restore_from.split(',').map(str::to_owned).collect();
     // A server disconnects a client that pings more often than every five seconds.
     let keepalive_time = Duration::from_secs(10);

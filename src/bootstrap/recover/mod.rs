@@ -173,7 +173,7 @@ fn open_dir(
     let wal_options = WalOptions { watermark: Some(watermark_path(&data_dir)), ..wal_options };
     let purpose = if config.force_new_cluster { Purpose::LastCopy } else { purpose };
     let options =
-        SurveyOptions { purpose, temp_dir: &data_dir.state_dir(), compresses_encrypted: config.compresses_encrypted() };
+        SurveyOptions { purpose, temp_dir: &data_dir.state_dir(), compresses_encrypted: config.compresses_encrypted };
     let survey = survey(&data_dir, wal_options, options)?;
     let index = backend_options(&data_dir, data_dir.index_dir());
     // sled runs another program and can leak threads, which a host program must be spared.
@@ -287,7 +287,7 @@ pub fn open_for_tool(config: &Config, data_dir: &mut DataDir) -> Result<MemberSt
     let options = SurveyOptions {
         purpose: Purpose::Rejoin,
         temp_dir: &data_dir.state_dir(),
-        compresses_encrypted: config.compresses_encrypted(),
+        compresses_encrypted: config.compresses_encrypted,
     };
     commit(
         survey(data_dir, WalOptions::new(Clock::system()), options)?,

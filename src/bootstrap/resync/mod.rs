@@ -71,7 +71,7 @@ pub async fn resync_state(
         return Err(Error::Recovery(format!("{reason}; no other member has sent its state ({NO_PEERS})")));
     }
     let fetcher = Arc::new(ResyncClient::new(member_id, cluster_id, stored_lineage(&RealDisk, dir), dial.clone()));
-    let snapshots = Snapshots::for_replacement(&data_dir, config.compresses_encrypted())?;
+    let snapshots = Snapshots::for_replacement(&data_dir, config.compresses_encrypted)?;
     snapshots.release_interrupted_repair(stored.as_ref())?;
     let others = state.membership.nodes().filter(|(id, _)| **id != member_id);
     let members: Vec<_> = others.map(|(id, member)| (*id, member.peer_urls.clone())).collect();
@@ -205,7 +205,7 @@ async fn replace_all(
     // Reach a quorum before changing anything. Without one, the local data may be the only copy.
     let (_, index) = try_peers(&peers, &reason, |urls| fetcher.barrier(urls)).await.map_err(to_error)?;
     let quarantine_name = data_dir.begin_resync()?;
-    let snapshots = Snapshots::for_replacement(data_dir, config.compresses_encrypted())?;
+    let snapshots = Snapshots::for_replacement(data_dir, config.compresses_encrypted)?;
     let fetched = try_peers(&peers, &reason, |urls| fetcher.fetch(urls, index, &snapshots)).await;
     let (from, manifest) = fetched.map_err(to_error)?;
     commit(&snapshots, manifest).await?;

@@ -29,7 +29,7 @@ async fn replace(config: &Config, dial: &Arc<dyn Dial>, transports: &Transports)
     let names = RealDisk.read_dir(&data_files_path(dir))?;
     let Some(marker) = names.iter().filter_map(|name| Marker::parse(name)).max() else { return Ok(()) };
     let data_dir = DataDir::open(Arc::new(RealDisk), dir, config.wal_dir.as_deref())?.unlock(&config.encryption)?;
-    let (snapshots, copies) = Snapshots::scan_member(&data_dir, config.compresses_encrypted())?;
+    let (snapshots, copies) = Snapshots::scan_member(&data_dir, config.compresses_encrypted)?;
     let Some((stored, (member_id, cluster_id))) = copies.newest.zip(identity::load_ids(&data_dir)?) else {
         return Ok(());
     };

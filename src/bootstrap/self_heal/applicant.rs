@@ -95,7 +95,7 @@ impl Applicant {
             applicant.note_running_cluster();
         }
         let may_bootstrap = config.initial_cluster.contains_key(&config.name)
-            && (config.autopilot().spare || config.initial_cluster_state == ClusterState::New);
+            && (config.autopilot.spare || config.initial_cluster_state == ClusterState::New);
         match stage {
             // No peer has seen a record stored here, so the member can decide again.
             Some(Stage::Empty { token, .. }) if may_bootstrap => (applicant.token, applicant.is_empty) = (token, true),
@@ -432,7 +432,7 @@ impl Applicant {
         let config = &self.config;
         let agrees = self.may_bootstrap() && self.has_listened(Duration::ZERO);
         let (member_id, cluster_id) = if agrees { (config.member_id(), config.cluster_id()) } else { (0, 0) };
-        let (token, name, spare) = (self.token, config.name.clone(), config.autopilot().spare);
+        let (token, name, spare) = (self.token, config.name.clone(), config.autopilot.spare);
         ProbeResponse { token, name, cluster_id, member_id, spare, is_empty: self.is_empty, ..ProbeResponse::default() }
     }
 }

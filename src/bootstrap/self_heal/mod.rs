@@ -129,7 +129,7 @@ pub fn complete(
 
 /// Returns true if the flags allow this member to give up its data and join again.
 pub fn may_rejoin(config: &Config) -> bool {
-    config.autopilot().self_heal
+    config.autopilot.self_heal
         && !config.force_new_cluster
         && config.data_dir.is_some()
         && identity::other_peer_urls(config).next().is_some()
@@ -178,7 +178,7 @@ pub fn mounts(config: &Config, disk: Arc<dyn Disk>) -> BTreeMap<String, String> 
 
 /// Returns the data directory, if there is one and the flags ask for an [`Applicant`].
 fn lifecycle(config: &Config, disk: Arc<dyn Disk>) -> Option<Lifecycle> {
-    let data_dir = config.data_dir.as_ref().filter(|_| config.autopilot().self_heal || config.autopilot().spare)?;
+    let data_dir = config.data_dir.as_ref().filter(|_| config.autopilot.self_heal || config.autopilot.spare)?;
     Some(Lifecycle::new(disk, data_dir, config.wal_dir.as_deref()))
 }
 

@@ -102,7 +102,7 @@ const fn obsolete(name: &'static str) -> Flag {
     text(name, "").ignored("the flag is also obsolete in etcd")
 }
 
-/// Returns true for a removed flag whose value may be the next argument.
+/// Returns true for a removed flag that needs a value.
 pub fn takes_value(name: &str) -> bool {
     // `--enable-v2` is a boolean whose value is not validated.
     name != "enable-v2" && REMOVED.iter().any(|flag| flag.name == name && !flag.is_bool())

@@ -242,8 +242,8 @@ pub(in crate::config) fn check_flag(builder: &mut ConfigBuilder, name: &str, val
 pub(in crate::config) fn check_dependents(builder: &mut ConfigBuilder) {
     let config = &builder.config;
     let tuned = [
-        (ENCRYPTION, "encryption-", config.feature_gates.compresses_encrypted),
-        (BACKUPS, "backup-", config.backup != Backup::default() || config.feature_gates.compresses_base_backups),
+        (ENCRYPTION, "encryption-", config.compresses_encrypted),
+        (BACKUPS, "backup-", config.backup != Backup::default()),
         (AUDIT, "audit-log-", config.audit_log != AuditLog::default()),
     ];
     for (protection, prefix, _) in tuned.into_iter().filter(|(.., is_tuned)| *is_tuned) {

@@ -83,7 +83,7 @@ fn removed_settings_keep_their_meaning() {
         config(&["--auto-compaction-mode=", "--auto-compaction-retention=1"]).auto_compaction,
         AutoCompaction::Off
     );
-    assert_eq!(config(&["--proxy", "--next-cluster-version-compatible", "--name=a"]).name, "a");
+    assert_eq!(config(&["--proxy", "off", "--next-cluster-version-compatible", "--name=a"]).name, "a");
     let file = "experimental-snapshot-catch-up-entries: 7\nPeerTLSInfo: {AllowedCN: peer}\n\
         experimental-enable-lease-checkpoint: yes\nexperimental-enable-lease-checkpoint-persist: true\n\
         listen-peer-urls: https://127.0.0.1:1\n\

@@ -35,7 +35,7 @@ fn small_cache(dir: &Path) -> Config {
 }
 
 fn default_cache(dir: &Path) -> Config {
-    small_cache(dir).without_mapped_files()
+    Config { hot_bytes: 0, ..small_cache(dir) }
 }
 
 fn value(key: u8) -> Vec<u8> {

@@ -27,7 +27,6 @@ async fn wait_for(changes: &mut Subscription, condition: impl FnMut(Status) -> b
 #[tokio::test]
 async fn opened_directory_is_durable_exclusive_and_has_no_endpoint() {
     let dir = tempfile::tempdir().unwrap();
-    assert!(!Config::embedded(dir.path()).maps_files());
     assert!(Config::embedded("relative").data_dir.unwrap().is_absolute());
     let server = Server::open_dir(dir.path()).await.unwrap();
     assert!(server.client_endpoints().is_empty() && server.node().members()[0].client_ur_ls.is_empty());

@@ -8,9 +8,6 @@
 mod data;
 mod fixture;
 mod interface;
-mod rust_api;
-mod rust_api_59016ed;
-mod rust_api_a1a0f98;
 mod unfinished;
 
 use std::fs::{self, File};
@@ -207,7 +204,7 @@ async fn assert_embeds(fixture: &Path, name: &str, responses: &str, is_encrypted
         let first = if uses_open_dir { Server::open_dir(&data).await } else { Server::start(config.clone()).await };
         first.unwrap().kill();
         assert!(!data.join("member/state/checkpoint").exists());
-        let server = Server::start(if uses_open_dir { config.without_mapped_files() } else { config }).await.unwrap();
+        let server = Server::start(config).await.unwrap();
         let recorded = fs::read_to_string(directory.path().join(responses)).unwrap();
         // The member now has the default name.
         compare(&server.client_endpoint(), &recorded, &["name"]).await;

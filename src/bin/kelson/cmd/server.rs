@@ -57,7 +57,7 @@ async fn run_member(
     shutdown_signal: impl Future<Output = &'static str>,
 ) -> Result<(), String> {
     tokio::pin!(shutdown_signal);
-    let self_heal = config.autopilot().self_heal;
+    let self_heal = config.autopilot.self_heal;
     let server = match signals::start_or_exit(&mut shutdown_signal, kelson::Server::start(config)).await {
         Err(kelson::Error::Removed(reason)) => {
             log_removal(&reason);

@@ -74,7 +74,7 @@ impl MemberDirs {
     fn config(&self) -> Config {
         let (data_dir, wal_dir) = (Some(self.path(self.data)), self.wal.map(|wal| self.path(wal)));
         let mut config = Config { data_dir, wal_dir, migrate_from_etcd: true, ..Config::for_test() };
-        config.startup_mut().is_import_optional = true;
+        config.startup.is_import_optional = true;
         config
     }
 
