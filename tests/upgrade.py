@@ -2,7 +2,7 @@
 """A rolling upgrade of three members, the way back, and the upgrade again, while clients write at all of them.
 
     tests/upgrade.py FORMER [NEW] [--older-entries]
-    tests/upgrade.py "$(tests/build-release 59016ed)"
+    tests/upgrade.py "$(tests/build-release c7d26340)"
 
 FORMER and NEW are programs; NEW is target/debug/kelson unless it is given. After each member's change each of the three leads once, all
 have every acknowledged write, and their hashes are equal. A snapshot goes from a former member to a new one, and one the other way. Data

@@ -2,7 +2,7 @@
 """Upgrades a large encrypted cluster with continuous backups, and rolls it back, while clients write at every member.
 
     tests/upgrade_large.py FORMER NEW [--megabytes N] [--encryption-compress]
-    tests/upgrade_large.py "$(tests/build-release 59016ed)" target/release/kelson
+    tests/upgrade_large.py "$(tests/build-release c7d26340)" target/release/kelson
 
 FORMER and NEW are kelson binaries. The script follows docs/src/run/upgrades.md, one member at a time, and checks that:
 
@@ -365,36 +365,17 @@ class Cluster(upgrade.Cluster):
         snapshot.unlink()
         self.report(f"the settings are valid, and a snapshot has {status['totalKey']} keys")
 
-    def upgrade_member(self, member):
-        """Follows "Upgrade a cluster" in the manual."""
+    def replace_binary(self, member, build):
+        """Follows "Upgrade a cluster" in the manual, which is also the way back."""
+        run(self.programs[build], "check-config", *member.arguments(self.initial_cluster), *self.flags)
         began_at = time.monotonic()
         member.stop(signal.SIGTERM)
         self.wait_for_writes(self.others(member))
-        self.start(member, "new")
+        self.start(member, build)
         self.wait_until_healthy(member)
         self.wait_for_writes(self.members)
-        self.report_step(f"upgraded {member.name}", began_at)
+        self.report_step(f"{'upgraded' if build == 'new' else 'rolled back'} {member.name}", began_at)
         self.wait_for_backups()
-
-    def roll_back_member(self, member):
-        """Follows "Roll back member by member" in the manual."""
-        others = self.others(member)
-        member_id = member.status()["header"]["member_id"]
-        run(self.programs["former"], "check-config", *member.arguments(self.initial_cluster), *self.flags)
-        began_at = time.monotonic()
-        member.stop(signal.SIGTERM)
-        self.wait_for_writes(others)
-        old_data = member.data.rename(member.data.with_suffix(".old"))
-        self.call_once(others[0], "cluster/member/remove", "member not found", ID=member_id)
-        self.call_once(others[0], "cluster/member/add", "already exist", peerURLs=[member.peer_url])
-        self.start(member, "former", "--initial-cluster-state=existing")
-        self.wait_until_healthy(*self.members)
-        self.wait_for_writes(self.members)
-        # With little data, the leader may still have every entry.
-        source = "a state transfer" if member.metric("etcd_network_snapshot_receive_success") else "the Raft log"
-        self.report_step(f"rolled back {member.name} from {source}", began_at)
-        self.wait_for_backups()
-        shutil.rmtree(old_data)
 
 
 def upgrade_and_roll_back(cluster):
@@ -413,14 +394,14 @@ def upgrade_and_roll_back(cluster):
     former_bases = {base.name for base in cluster.bases()}
 
     # In each direction, the first member is a follower when it stops, and the other two are the leader.
-    cluster.upgrade_member(a)
+    cluster.replace_binary(a, "new")
     cluster.hand_over_backups(a)
     cluster.hand_over_backups(b)
     cluster.check_members(b"/client/")
-    cluster.upgrade_member(b)
+    cluster.replace_binary(b, "new")
     cluster.hand_over_backups(c)
     cluster.check_members(b"/client/")
-    cluster.upgrade_member(c)
+    cluster.replace_binary(c, "new")
     cluster.check_members(b"/")
     former_bases.update(*(member.written_bases("former") for member in cluster.members))
     if cluster.check_restore("new") not in former_bases:
@@ -428,14 +409,14 @@ def upgrade_and_roll_back(cluster):
     cluster.check_encryption(*directories)
 
     cluster.write_base(a)
-    cluster.roll_back_member(a)
+    cluster.replace_binary(a, "former")
     cluster.hand_over_backups(a)
     cluster.hand_over_backups(b)
     cluster.check_members(b"/client/")
-    cluster.roll_back_member(b)
+    cluster.replace_binary(b, "former")
     cluster.hand_over_backups(c)
     cluster.check_members(b"/client/")
-    cluster.roll_back_member(c)
+    cluster.replace_binary(c, "former")
     write_count = len(cluster.acknowledged)
     cluster.check_members(b"/")
     cluster.check_restore("former")

@@ -64,8 +64,6 @@ pub struct AppendResponse {
     pub conflict: ::core::option::Option<LogId>,
     #[prost(message, optional, tag = "3")]
     pub higher: ::core::option::Option<Ballot>,
-    #[prost(bool, tag = "4")]
-    pub watched: bool,
     #[prost(bool, tag = "5")]
     pub accepts_commit_notices: bool,
 }

@@ -7,7 +7,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
-use tonic::Code;
 
 use super::grpc::peer::HealthSource;
 use super::member_health::{Diagnostics, PEER_TIMEOUT};
@@ -17,7 +16,6 @@ use crate::diagnosis::rules::{Finding, MemberReport, diagnose_all};
 use crate::diagnosis::scrape::Scrape;
 use crate::proto::peer::HealthRequest;
 use crate::raft::Node;
-use crate::raft::transport::CallError;
 
 /// Requests within this time share a poll, which limits the load on the cluster.
 const POLL_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -25,7 +23,6 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const BASELINE_AGE_MAX: Duration = Duration::from_secs(60);
 /// A slower response says too little about the member's clock.
 const CLOCK_LATENCY_MAX: Duration = Duration::from_secs(1);
-const EARLIER_RELEASE: &str = "it runs an earlier release";
 
 /// Keeps the last two polls. Requests queue on the lock while one of them polls.
 #[derive(Default)]
@@ -49,11 +46,6 @@ impl Findings {
             let (cluster, reports) = poll(node, local).await;
             let previous = polls.current.take().filter(|_| age < BASELINE_AGE_MAX);
             *polls = Polls { previous, current: Some(cluster), reports, polled_at: Some(node.meter().clock.now()) };
-        }
-        // The rules would count such a member as down.
-        let is_outdated = |entry: &&MemberStatus| entry.sample.as_ref().is_err_and(|reason| reason == EARLIER_RELEASE);
-        if let Some(entry) = polls.current.iter().flat_map(|cluster| &cluster.members).find(is_outdated) {
-            return json!({ "unavailable": format!("{} sends no diagnostics, because {EARLIER_RELEASE}", entry.name()) });
         }
         let mut reports = polls.reports.clone();
         if !is_root {
@@ -90,17 +82,9 @@ async fn fetch(node: &Node, local: &HealthSource, id: u64) -> Result<(Sample, Me
         local(request).await
     } else {
         let peer = node.peers().get(id).ok_or("no connection to its peer port")?;
-        match peer.call_control(PEER_TIMEOUT, &HealthRequest { envelope: peer.envelope(), ..request }).await {
-            Ok(health) => health,
-            Err(CallError::Unknown(status)) if status.code() == Code::Unimplemented => {
-                return Err(EARLIER_RELEASE.to_owned());
-            }
-            Err(error) => return Err(format!("its peer port: {error}")),
-        }
+        let request = HealthRequest { envelope: peer.envelope(), ..request };
+        peer.call_control(PEER_TIMEOUT, &request).await.map_err(|error| format!("its peer port: {error}"))?
     };
-    if health.diagnostics.is_empty() {
-        return Err(EARLIER_RELEASE.to_owned());
-    }
     let diagnostics: Diagnostics = serde_json::from_str(&health.diagnostics).map_err(|error| error.to_string())?;
     let offset_millis = diagnostics.unix_millis.wrapping_sub(clock.unix_millis()).cast_signed();
     let sample = Sample {

@@ -7,7 +7,6 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tonic::Code;
 
 use super::debug_report::Reporter;
 use super::grpc::maintenance::Maintenance;
@@ -17,7 +16,6 @@ use crate::diagnosis::rules::MemberReport;
 use crate::metrics::Metrics;
 use crate::proto::peer::{HealthRequest, HealthResponse};
 use crate::raft::Node;
-use crate::raft::transport::{CallError, Peer};
 
 /// Time for a member's readiness checks.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -110,29 +108,17 @@ async fn check(maintenance: Arc<Maintenance>, probe: Arc<dyn Probe>, metrics: Ar
     }
 }
 
-/// Describes the member `id`, or returns `None` if there is none. `status` is null if the member
-/// does not respond, and `metrics` also if its release has no `Health` call.
+/// Describes the member `id`, or returns `None` if there is none. `status` and `metrics` are null
+/// if the member does not respond.
 pub async fn describe(node: &Node, local: &HealthSource, id: u64) -> Option<Value> {
     if id == node.status().member_id {
         return Some(to_json(local(HealthRequest::default()).await));
     }
     let peer = node.peers().get(id)?;
-    Some(fetch(&peer).await.unwrap_or_else(
+    let request = HealthRequest { envelope: peer.envelope(), wants_diagnostics: false };
+    Some(peer.call_control(PEER_TIMEOUT, &request).await.map(to_json).unwrap_or_else(
         |error| json!({ "status": null, "problem": format!("no response on its peer port: {error}"), "metrics": null }),
     ))
-}
-
-async fn fetch(peer: &Peer) -> Result<Value, CallError> {
-    match peer.call_control(PEER_TIMEOUT, &HealthRequest { envelope: peer.envelope(), wants_diagnostics: false }).await
-    {
-        // In every release, a confirmed member list proves that the peer serves linearizable reads.
-        Err(CallError::Unknown(status)) if status.code() == Code::Unimplemented => {
-            let list = peer.members(true, PEER_TIMEOUT).await?;
-            let problem = (!list.confirmed).then_some("linearizable_read failed");
-            Ok(json!({ "status": { "leader": list.leader.to_string() }, "problem": problem, "metrics": null }))
-        }
-        response => response.map(to_json),
-    }
 }
 
 /// Uses the JSON gateway's field names. IDs are strings, because JavaScript would round them.

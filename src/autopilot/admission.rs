@@ -103,8 +103,7 @@ pub(super) fn classify<'a>(
     if !view.reports().any(|report| report.self_heal) {
         return Err(not_listed(urls));
     }
-    // An earlier release sends no cluster token, so it may belong to any cluster of this CA.
-    if context.peers_have_certificates && request.cluster_token != 0 {
+    if context.peers_have_certificates {
         return Ok(Claim::Certified(urls));
     }
     match context.contacts.iter().find(|known| overlaps(known)) {
@@ -176,7 +175,7 @@ fn check_token(context: &Context, claim: Claim<'_>, request: &JoinRequest) -> Re
     let (token, former_token) = (request.cluster_token, claim.profile().and_then(|profile| profile.cluster_token));
     // The flags that `etcdctl member add` prints include no token.
     let was_just_added = matches!(claim, Claim::Member(member) if member.role != Role::Voter && member.name.is_empty());
-    let is_known = token == 0 || former_token == Some(token) || context.cluster_tokens.contains(&token);
+    let is_known = former_token == Some(token) || context.cluster_tokens.contains(&token);
     if is_known || was_just_added && former_token.is_none() {
         return Ok(());
     }

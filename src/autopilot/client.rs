@@ -5,8 +5,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tonic::Code;
-
 use crate::proto::peer::{JoinRequest, ProbeRequest, ProbeResponse};
 use crate::raft::transport::{CallError, Dial, call_once, first_response_timeout};
 
@@ -40,15 +38,10 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// Returns true if a call reached a running member whose release has no autopilot.
-pub fn is_unimplemented(error: &CallError) -> bool {
-    matches!(error, CallError::Unknown(status) if status.code() == Code::Unimplemented)
-}
-
 /// Asks the process at `urls` whether it has data.
 ///
 /// # Errors
-/// Fails if no process responds in time, or see [`is_unimplemented`].
+/// Fails if no process responds in time.
 pub async fn probe(dial: Arc<dyn Dial>, urls: Vec<String>) -> Result<ProbeResponse, CallError> {
     let timeout = first_response_timeout(&*dial);
     call_once(dial, urls, &ProbeRequest::default(), timeout).await
@@ -80,9 +73,6 @@ pub async fn join(dial: Arc<dyn Dial>, mut urls: Vec<String>, request: &JoinRequ
             Err(Refusal { reason: response.reason, is_final: response.is_final })
         }
         Ok(response) => Ok(Joined { member_id: response.member_id, cluster_id: response.cluster_id }),
-        Err(error) if is_unimplemented(&error) => Err(Refusal::temporary(format!(
-            "the member at {urls} runs a release without --self-heal; upgrade it, or make an upgraded member the leader"
-        ))),
         Err(error) => Err(Refusal::temporary(format!("{urls}: {error}"))),
     }
 }

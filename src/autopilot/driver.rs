@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 
-use super::client::is_unimplemented;
 use super::local::{self, Local, Settings};
 use super::policy::{self, Action, Cause};
 use super::reservation;
@@ -104,7 +103,7 @@ async fn poll(node: &Node, id: u64) -> Sample {
             peer.set_disk_hung(report.is_disk_hung);
             Sample::Report(report)
         }
-        Err(error) if is_unimplemented(&error) => Sample::Unimplemented,
+        Err(_) if peer.is_outdated() && peer.is_reachable() => Sample::Outdated,
         Err(_) if peer.is_reachable() && peer.has_responded_within(node.election_timeout()) => Sample::Busy,
         Err(_) => Sample::Unreachable,
     }
@@ -115,9 +114,6 @@ fn publish_status(node: &Node, published: &mut Status, status: Status) {
     let is_new = |reason: &&String| !published.waiting_for.iter().any(|old| is_same_condition(old, reason));
     for reason in status.waiting_for.iter().filter(is_new) {
         tracing::warn!(%reason, "autopilot is waiting");
-    }
-    for reason in status.awaiting_upgrade.iter().filter(|reason| !published.awaiting_upgrade.contains(reason)) {
-        tracing::warn!(%reason, "autopilot features wait for an upgrade");
     }
     let gauges = &node.meter().metrics.autopilot;
     let spares = status.members.iter().filter(|member| member.role == Role::Spare && member.is_reachable);

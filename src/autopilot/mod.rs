@@ -22,7 +22,7 @@ mod tracker;
 mod transfer_limit;
 mod view;
 
-pub use client::{Joined, Refusal, is_unimplemented, join, probe};
+pub use client::{Joined, Refusal, join, probe};
 pub use driver::{is_transferring, start, status};
 pub use handlers::{handle_join, handle_probe, handle_report};
 pub use local::{Settings, publish_profile};

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::policy;
 use super::view::{Member, Role, View};
 use crate::config::go_parse::go_duration;
+use crate::raft::transport::release;
 
 /// Precedes the only part of a sentence that changes with time.
 const COUNTDOWN: &str = " replaces it in ";
@@ -73,7 +74,7 @@ pub(super) fn summarize(view: &View, is_enabled: bool) -> Status {
             .filter_map(|member| history_notice(member).or_else(|| hang_notice(member)))
             .chain(repairs)
             .collect(),
-        awaiting_upgrade: outdated.map(|member| upgrade_notice(view, member)).collect(),
+        awaiting_upgrade: outdated.map(|member| release::describe_outdated(&member.to_string())).collect(),
     }
 }
 
@@ -90,17 +91,6 @@ fn hang_notice(member: &Member) -> Option<String> {
     member
         .is_disk_hung()
         .then(|| format!("the disk of member {member} is hung or full; repair it, or stop that member"))
-}
-
-fn upgrade_notice(view: &View, member: &Member) -> String {
-    if view.leader == Some(member.id) {
-        format!("self-healing, spares and leader placement wait for the upgrade of the leader, {member}")
-    } else {
-        format!(
-            "member {member} needs an upgrade: it cannot heal itself, be a spare or be chosen as the leader, and \
-             repairs pause while it leads"
-        )
-    }
 }
 
 fn waiting_for(view: &View) -> Vec<String> {

@@ -24,8 +24,8 @@ const LATENCY_IDLE_ROUNDS_MAX: u32 = 300;
 #[derive(Clone, Debug)]
 pub(super) enum Sample {
     Report(ReportResponse),
-    /// The member runs a release without the autopilot.
-    Unimplemented,
+    /// The member runs a release that is too old.
+    Outdated,
     /// The poll failed, but the member responded to other calls.
     Busy,
     Unreachable,
@@ -70,7 +70,7 @@ impl Tracker {
             let (has_reported, applied_before) = (matches!(sample, Sample::Report(_)), health.report.applied_index);
             match sample {
                 Sample::Report(report) => (health.report, health.needs_upgrade) = (report, false),
-                Sample::Unimplemented => (health.report, health.needs_upgrade) = (ReportResponse::default(), true),
+                Sample::Outdated => (health.report, health.needs_upgrade) = (ReportResponse::default(), true),
                 Sample::Busy | Sample::Unreachable => {}
             }
             *up_for = extend(*up_for, was_up && is_up);

@@ -86,8 +86,8 @@ impl Member {
         self.health.report.leader_priority.unwrap_or(DEFAULT_PRIORITY)
     }
 
-    /// Returns true unless this member reports that it cannot reach `other`. Earlier releases do
-    /// not report their links.
+    /// Returns true unless this member reports that it cannot reach `other`. Before its first
+    /// round, it reports no links.
     pub fn reaches(&self, other: &Self) -> bool {
         let reachable = &self.health.report.reachable;
         reachable.is_empty() || reachable.contains(&other.id)

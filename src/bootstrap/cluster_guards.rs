@@ -17,7 +17,7 @@ use super::recover::MemberStorage;
 use crate::base::blocking;
 use crate::bootstrap::Error;
 use crate::config::{Config, Encryption};
-use crate::proto::peer::{MembersResponse, ProbeRequest};
+use crate::proto::peer::{ConfirmRequest, Envelope, MembersResponse, ProbeRequest};
 use crate::raft::Identity;
 use crate::raft::guards::member_files::{
     HISTORY_FILE, MemberFiles, ORIGIN_FILE, ROLLED_BACK_FILE, SECOND_CLUSTER_FILE,
@@ -25,7 +25,7 @@ use crate::raft::guards::member_files::{
 use crate::raft::guards::{encryption, history, second_cluster};
 use crate::raft::transport::lineage::Lineage;
 use crate::raft::transport::restore_digest::Origin;
-use crate::raft::transport::{Dial, REMOVED, call_once, fetch_members, response_timeout};
+use crate::raft::transport::{Dial, REMOVED, call_once, fetch_members, release, response_timeout};
 use crate::storage::data_dir::read_evidence;
 use crate::storage::fs::{self, Disk};
 
@@ -114,6 +114,31 @@ pub async fn reject_other_history(config: &Config, disk: &dyn Disk, dial: &Arc<d
     let message = format!("{message}. This moves the data away: {}", commands::set_aside(config));
     // A supervisor must not restart such a member, which could form a second quorum.
     Err(if was_forced_out { Error::Removed(format!("{REMOVED}: {message}")) } else { Error::Recovery(message) })
+}
+
+/// Rejects a start beside a running member whose release is too old. It comes before a data directory
+/// is converted, so that its release can still start on it.
+///
+/// # Errors
+/// [`Error::Recovery`].
+pub async fn reject_outdated_peers(config: &Config, dial: &Arc<dyn Dial>) -> Result<(), Error> {
+    let (own_urls, timeout) = (url_strings(&config.initial_advertise_peer_urls), response_timeout(&**dial));
+    let find_outdated = async |urls: Vec<String>| {
+        let list = fetch_members(dial.clone(), urls.clone(), false, timeout).await.ok()?;
+        // Any other cluster has only taken over an old address.
+        let from = list.members.iter().find(|member| member.peer_ur_ls.iter().any(|url| own_urls.contains(url)))?.id;
+        // A sole voter takes an unknown caller for a member of an earlier cluster, and stops.
+        let envelope = Envelope { cluster_id: list.cluster_id, from, to: list.member_id, ..Envelope::default() };
+        let handshake = ConfirmRequest { envelope: Some(envelope), shown: Some(0), ..ConfirmRequest::default() };
+        let response = call_once(dial.clone(), urls, &handshake, timeout).await.ok()?;
+        release::is_outdated(&response).then_some(list.member_id)
+    };
+    let checks =
+        other_peer_urls(config).map(|urls| tokio::time::timeout(timeout * 2, find_outdated(url_strings(urls))));
+    match join_all(checks).await.into_iter().flatten().flatten().next() {
+        Some(id) => Err(Error::Recovery(release::describe_outdated(&format!("{id:x}")))),
+        None => Ok(()),
+    }
 }
 
 /// Rejects a cluster of one that a restore has made without this member's flags, if those list other

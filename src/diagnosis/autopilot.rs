@@ -22,7 +22,7 @@ pub struct Report {
     pub members: Vec<Member>,
     /// Sentences that say what a repair needs.
     pub waiting_for: Vec<String>,
-    /// Sentences that name the features that wait for an upgrade.
+    /// Sentences that name the members whose release is too old.
     pub awaiting_upgrade: Vec<String>,
 }
 

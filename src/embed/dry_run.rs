@@ -143,7 +143,7 @@ fn check_logs(config: &Config) -> io::Result<()> {
 }
 
 /// Checks that the listen URLs do not conflict, and that each Unix socket could be created.
-pub(super) fn check_listeners(config: &Config) -> Result<(), Error> {
+fn check_listeners(config: &Config) -> Result<(), Error> {
     let mut bound = Vec::new();
     for address in listeners::addresses(config)? {
         match address {

@@ -220,11 +220,6 @@ pub(super) fn check_available(config: &Config) -> Result<(), Error> {
     if config.initial_cluster.len() > 1 && config.listen_peer_urls.is_empty() && config.listen_client_urls.is_empty() {
         return Err(Error::Initial("initial_cluster names other members, but listen_peer_urls is empty".into()));
     }
-    check_ports(config)
-}
-
-/// Binds and releases all fixed TCP ports.
-pub(super) fn check_ports(config: &Config) -> Result<(), Error> {
     check_client_ports(config, peer_and_metrics_addresses(config)?)
 }
 

@@ -249,9 +249,7 @@ impl Server {
     /// Starts Raft, the background tasks and the services on open storage. No port is open yet.
     async fn assemble(start: Start, opened: Opened, overrides: &mut Overrides) -> Result<(Self, Launch), Error> {
         let (clock, is_initialized) = (overrides.clock.clone(), start.is_initialized());
-        let Start {
-            config, transports, dial, metrics, certificates, backups, tokens, early_audit_file, findings, ..
-        } = start;
+        let Start { config, transports, dial, metrics, certificates, backups, tokens, findings, .. } = start;
         let Opened { storage, first } = opened;
         let storage = match overrides.store.take().map(Arc::new) {
             Some(store) => recover::MemberStorage { store, ..storage },
@@ -326,7 +324,6 @@ impl Server {
         let (backup_status, disk_usage) = (tasks.backup_status.clone(), tasks.disk_usage.clone());
         let services =
             Arc::new(Services::new(&config, access, backup_status, disk_usage, &node, &lessor, raft.handle())?);
-        drop(early_audit_file);
         let server = Self {
             config: config.clone(),
             log: member_scope::MemberScope::current().log().cloned(),
@@ -453,9 +450,6 @@ impl Server {
         }
         rejoin::free_last_quarantine(&config, self.files.data_dir.as_ref()).await;
         self.listen_for_clients(&config, transports, metrics)?;
-        if let Some(data_dir) = &mut self.files.data_dir {
-            data_dir.finish_upgrade();
-        }
         self.publish(&config).await?;
         lifecycle_log::log_published(&config, identity);
         if !is_new {

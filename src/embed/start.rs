@@ -9,7 +9,6 @@ use std::time::Duration;
 use super::preflight::{self, Findings};
 use super::{Error, Overrides, PeerDial, dry_run, lifecycle_log, listeners, random_u64, rejoin};
 use crate::api::grpc::authn::token::Tokens;
-use crate::api::middleware::audit;
 use crate::backup::{self, store::BackupStore, volume::VolumeGuard};
 use crate::base::{blocking, memory_budget};
 use crate::bootstrap::cluster_restore::{self, Restore, Setting};
@@ -43,8 +42,6 @@ pub(super) struct Start {
     pub certificates: ExpiryMonitor,
     pub backups: Option<Arc<dyn BackupStore>>,
     pub tokens: Tokens,
-    /// Held until the services open the audit log themselves.
-    pub early_audit_file: Option<std::fs::File>,
     pub findings: Findings,
     /// True if `--force-new-cluster` is set but has been used, so that `config` no longer has it.
     has_used_force_flag: bool,
@@ -82,15 +79,6 @@ impl Start {
         }
         // Load the TLS files early to fail fast, because reading the data may be slow.
         let transports = Transports::open(&config, clock)?;
-        let mut early_audit_file = None;
-        let has_old_layout = config.data_dir.as_ref().is_some_and(|dir| !has_current_layout(&RealDisk, dir));
-        if has_old_layout && directory == Directory::Member {
-            // Recovery may convert the data, and catching up may flush it. The earlier release then
-            // refuses the directory, so check now what is opened only afterwards.
-            listeners::check_ports(&config)?;
-            dry_run::check_listeners(&config)?;
-            early_audit_file = audit::open_early(&config.audit_log)?;
-        }
         set_limit(config.memory_limit_bytes);
         memory_budget::set_hot_bytes(config.hot_bytes);
         let certificates = ExpiryMonitor::new(tls::Inventory::new(&config, &transports, "--discovery-"), clock.clone());
@@ -98,18 +86,7 @@ impl Start {
         certificates.export_to(&metrics);
         let dial = PeerDial::shared(&config, &transports);
         let config = Arc::new(config);
-        Ok(Self {
-            config,
-            transports,
-            dial,
-            metrics,
-            certificates,
-            backups,
-            tokens,
-            early_audit_file,
-            findings,
-            has_used_force_flag,
-        })
+        Ok(Self { config, transports, dial, metrics, certificates, backups, tokens, findings, has_used_force_flag })
     }
 
     /// Decides and acts until the storage is open. Returns `None` if the directories have changed, so
@@ -120,7 +97,10 @@ impl Start {
             match self.findings.decide(&self.config)? {
                 Plan::Serve => break None,
                 Plan::Bootstrap => break Some(Identity::new(self.config.member_id(), self.config.cluster_id())),
-                Plan::Join => break Some(identity::join_existing(&self.config, &self.dial).await?),
+                Plan::Join => {
+                    Box::pin(cluster_guards::reject_outdated_peers(&self.config, &self.dial)).await?;
+                    break Some(identity::join_existing(&self.config, &self.dial).await?);
+                }
                 Plan::Apply(objection) => match Box::pin(self.apply(objection)).await? {
                     Some(identity) => break Some(identity),
                     None => return Ok(None),
@@ -174,6 +154,9 @@ impl Start {
             return Ok(None);
         }
         etcd_import::warn_of_unused_wal_disk(&self.config);
+        if self.config.data_dir.as_ref().is_some_and(|dir| !has_current_layout(&RealDisk, dir)) {
+            Box::pin(cluster_guards::reject_outdated_peers(&self.config, &self.dial)).await?;
+        }
         cluster_guards::reject_other_history(&self.config, &RealDisk, &self.dial).await?;
         Box::pin(resync::superseded::replace_if_marked(&self.config, &self.dial, &self.transports)).await;
         match self.recover(Purpose::Rejoin, overrides).await {

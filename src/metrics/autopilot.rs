@@ -67,7 +67,7 @@ impl Autopilot {
             spares: registrar.gauge("kelson_autopilot_spares", "Reachable spares."),
             waiting: registrar.gauge("kelson_autopilot_waiting", "Conditions that repairs are waiting for."),
             members_to_upgrade: registrar
-                .gauge("kelson_autopilot_members_to_upgrade", "Members whose release has no autopilot."),
+                .gauge("kelson_autopilot_members_to_upgrade", "Members whose release is too old for this cluster."),
         }
     }
 

@@ -174,8 +174,6 @@ struct Window {
     total_bytes: usize,
     /// The last entry sent.
     newest: Option<LogId>,
-    /// True once the follower has reported on this stream that it knows commit notices.
-    accepts_commit_notices: bool,
     /// True once the request stream has ended.
     is_closed: bool,
 }
@@ -203,7 +201,7 @@ impl InFlight {
     fn on_send(&self, request: &mut peer::AppendRequest) {
         let last = codec::last_log_id(request);
         let mut window = self.window.lock();
-        request.is_commit_notice = window.accepts_commit_notices && request.entries.is_empty() && last == window.newest;
+        request.is_commit_notice = request.entries.is_empty() && last.is_some() && last == window.newest;
         if request.is_commit_notice {
             return;
         }
@@ -219,9 +217,8 @@ impl InFlight {
     }
 
     /// Releases the oldest request, and returns the last entry sent.
-    fn on_response(&self, response: &peer::AppendResponse) -> Option<LogId> {
+    fn on_response(&self) -> Option<LogId> {
         let mut window = self.window.lock();
-        window.accepts_commit_notices = response.accepts_commit_notices;
         if let Some(bytes) = window.request_sizes.pop_front() {
             window.total_bytes -= bytes;
         }
@@ -349,7 +346,8 @@ where
                 in_flight.await_capacity().await;
                 // Leave a fallback once the stream's own connection is back.
                 let should_move = is_on_fallback && !peer.uses_fallback();
-                let is_usable = || !should_move && peer.is_outbound_open() && !peer.has_other_history();
+                let is_usable =
+                    || !should_move && peer.is_outbound_open() && !peer.has_other_history() && !peer.is_outdated();
                 let Some(request) = next_request(&mut input, &batcher).await.filter(|_| is_usable()) else {
                     in_flight.close();
                     return None;
@@ -440,7 +438,7 @@ async fn next_response(
         }
         return Some(match response {
             Ok(response) => {
-                let newest = in_flight.on_response(&response);
+                let newest = in_flight.on_response();
                 peer.record_response();
                 validate_response(peer, response, newest)
             }
@@ -580,11 +578,9 @@ impl RaftClient {
             return Ok(SnapshotResponse::new(vote));
         }
         let unreadable = |error: io::Error| StreamingError::Unreachable(unreachable(&error));
-        let manifest = snapshot.snapshot.manifest;
-        let prepare = crate::base::blocking::spawn(move || {
-            Outgoing::new(&manifest, receiver.transfer_format, &receiver.received_files)
-        });
-        let outgoing = prepare.await.map_err(io::Error::other).flatten().map_err(unreadable)?;
+        let outgoing = Outgoing::new(&snapshot.snapshot.manifest, &receiver.received_files);
+        // The transfer pins only the files that it needs.
+        drop(snapshot.snapshot);
         let bytes = outgoing.bytes;
         let header = |bytes| {
             let (envelope, vote) = (self.peer.envelope(), Some(codec::encode_vote(&vote)));
@@ -801,7 +797,6 @@ mod tests {
         assert!(matches!(beat(Duration::from_secs(60)).await, Ok(Ok(None))));
     }
 
-    /// A follower of an older release reports its rollback only by a conflict.
     #[tokio::test]
     async fn conflict_is_rollback_only_at_previously_acknowledged_entry() {
         let (identity, metrics) = (Arc::new(Identity::new(1, 1)), Arc::new(Metrics::new(&Config::for_test())));

@@ -133,13 +133,7 @@ impl Target for PeerMessages {
             peer::change_request::Change::Promote(pb::MemberPromoteRequest { id: 5 }),
             peer::change_request::Change::MoveLeader(5),
         ];
-        let appended = peer::AppendResponse {
-            matching: id(5),
-            conflict: id(4),
-            higher: vote,
-            watched: true,
-            ..Default::default()
-        };
+        let appended = peer::AppendResponse { matching: id(5), conflict: id(4), higher: vote, ..Default::default() };
         let voted = peer::VoteResponse { vote, last: id(5), granted: true };
         let with = |kind: Kind, message: Vec<u8>| [&[kind as u8], &message[..]].concat();
         let mut seeds = vec![

@@ -1,5 +1,5 @@
 //! Fuzz target for corrupted etcd and kelson snapshot files. Each file is read as
-//! `kelson snapshot status` does, restored, and installed as if received from a peer.
+//! `kelson snapshot status` does, loaded as a base backup, and restored.
 //!
 //! An input is a script that selects the base file, the checksums to fix up and the corruptions.
 
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use kelson::Config;
-use kelson::internal::persist::snapshot::{self, Snapshots, StateView};
+use kelson::internal::persist::snapshot::{self, StateView};
 use kelson::internal::state::Store;
 use kelson::internal::storage::data_file::DataFiles;
 use kelson::internal::storage::etcd_snapshot::SnapshotReader;
@@ -21,7 +21,6 @@ use super::commands::every_kind;
 use super::engine::{Target, Verdict};
 use super::metadata;
 use super::mutate::{self, Script};
-use super::transfer::install;
 
 const CORRUPTIONS_MAX: usize = 6;
 const HASH_BYTES: usize = 32;
@@ -31,7 +30,6 @@ const META_BYTES: usize = 64;
 /// Flags in the script's second byte.
 const FIX_META: u8 = 1;
 const FIX_HASH: u8 = 2;
-const INSTALL: u8 = 4;
 /// Requires two bits, which makes this slowest operation less frequent.
 const RESTORE: u8 = 8 | 16;
 
@@ -93,7 +91,7 @@ impl Target for SnapshotFile {
     fn seeds(&mut self) -> Vec<Vec<u8>> {
         let mut seeds = Vec::new();
         for base in 0..2 {
-            for how in [0, FIX_HASH | INSTALL, FIX_META | FIX_HASH | RESTORE, FIX_META | FIX_HASH | INSTALL] {
+            for how in [0, FIX_HASH, FIX_META | FIX_HASH | RESTORE, FIX_META | FIX_HASH] {
                 seeds.push(vec![base, how]);
                 seeds.push(vec![base, how, 0, 9, 9, 0, 3]);
                 seeds.push(vec![base, how, 0, 60, 1, 7, 255]);
@@ -121,12 +119,10 @@ impl Target for SnapshotFile {
         }
         fs::write(self.path(), &file).unwrap();
         let read = read_all(&self.path());
-        let loaded = snapshot::load(&RealDisk, &self.path(), &DataFiles::in_memory());
+        let loaded = snapshot::load(&RealDisk, &self.path(), &DataFiles::in_memory(), &|_, _| ());
         if let Ok(loaded) = &loaded {
             exercise(&loaded.store);
         }
-        let installed = if how & INSTALL != 0 { install(&Snapshots::memory_only(), &file).map(drop) } else { Ok(()) };
-        assert!(how & INSTALL == 0 || installed.is_ok() <= loaded.is_ok(), "installed, but cannot be loaded");
         let restored = if how & RESTORE == RESTORE { self.restore(file.len()) } else { Ok(()) };
         // An etcd snapshot can be restored but not loaded directly.
         let is_taken = loaded.is_ok() || how & RESTORE == RESTORE && restored.is_ok();

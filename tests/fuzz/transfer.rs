@@ -5,7 +5,7 @@
 use std::io;
 
 use kelson::internal::persist::manifest::StoredManifest;
-use kelson::internal::persist::snapshot::transfer::{FORMAT, Outgoing};
+use kelson::internal::persist::snapshot::transfer::Outgoing;
 use kelson::internal::persist::snapshot::{Snapshots, snapshot_of};
 use kelson::internal::state::Store;
 use kelson::internal::storage::data_file::format::Framing;
@@ -59,7 +59,7 @@ impl Input {
 }
 
 /// Installs `stream` as if a peer had sent it.
-pub fn install(snapshots: &Snapshots, stream: &[u8]) -> io::Result<Store> {
+fn install(snapshots: &Snapshots, stream: &[u8]) -> io::Result<Store> {
     let mut incoming = snapshots.receive();
     stream.chunks(CHUNK_BYTES).try_for_each(|chunk| incoming.write_all(chunk))?;
     let received = snapshot_of(incoming.finish()?);
@@ -87,7 +87,7 @@ impl Transfer {
             files: files.collect(),
             ..Input::default()
         };
-        let stream: Vec<u8> = Outgoing::new(&manifest, FORMAT, &[]).unwrap().flat_map(Result::unwrap).collect();
+        let stream: Vec<u8> = Outgoing::new(&manifest, &[]).flat_map(Result::unwrap).collect();
         assert_eq!(valid.to_stream(), stream);
         Self { sender, valid, stream }
     }

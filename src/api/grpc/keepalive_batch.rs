@@ -49,7 +49,6 @@ async fn send_batch(node: &Node, batch: Vec<rounds::Waiter<i64, Renewal>>) -> ro
     let response =
         node.while_led_by(peer.id, peer.call_control(peer.response_timeout, &request)).await.and_then(Result::ok);
     let Some(response) = response.filter(|response| response.leading) else { return Err(Vec::new()) };
-    // A leader running an older version renews only the first lease; the other callers retry.
     let ttls = std::iter::once(response.ttl).chain(response.others);
     for ((_, sender), ttl) in batch.into_iter().zip(ttls) {
         // The caller may have been cancelled. Its lease is renewed regardless.

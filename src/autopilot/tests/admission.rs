@@ -132,8 +132,6 @@ fn cluster_token_is_compared_unless_an_operator_added_the_member() {
         let mut case = Case::new(&[], id);
         (case.request.cluster_token, case.context.peers_have_certificates) = (6, true);
         case.assert_refused("--initial-cluster-token");
-        case.request.cluster_token = 0;
-        assert_eq!(case.run().is_ok(), id == 2, "an earlier release may only return");
     }
     let mut case = Case::new(&[Role::Joining], 3);
     case.request.cluster_token = 6;

@@ -166,10 +166,8 @@ fn member_that_replays_old_memberships_does_not_advise_a_forced_restart() {
 }
 
 #[test]
-fn status_names_the_features_that_wait_for_an_upgrade() {
+fn status_names_an_outdated_member() {
     let mut view = cluster(3, &[]);
     view.members[1].health.needs_upgrade = true;
-    assert!(summarize(&view, true).awaiting_upgrade[0].starts_with("member m1 (1) needs an upgrade"));
-    view.leader = Some(1);
-    assert!(summarize(&view, true).awaiting_upgrade[0].starts_with("self-healing, spares and leader placement wait"));
+    assert!(summarize(&view, true).awaiting_upgrade[0].starts_with("member m1 (1) runs a release before"));
 }

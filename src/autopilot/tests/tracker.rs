@@ -28,7 +28,7 @@ fn run(tracker: &mut Tracker, rounds: u32, samples: [Sample; 3]) -> Health {
 #[test]
 fn grace_period_restarts_after_any_response_or_a_loss_of_quorum() {
     for [second, third] in
-        [[up(), up()], [up(), Sample::Busy], [up(), Sample::Unimplemented], [Sample::Unreachable, Sample::Unreachable]]
+        [[up(), up()], [up(), Sample::Busy], [up(), Sample::Outdated], [Sample::Unreachable, Sample::Unreachable]]
     {
         let mut tracker = Tracker::new(0, ROUND);
         assert_eq!(run(&mut tracker, 10, [up(), up(), Sample::Unreachable]).down_for, ROUND * 9);
@@ -42,7 +42,7 @@ fn member_is_ready_once_it_is_stable_caught_up_and_upgraded() {
     assert!(!run(&mut tracker, 5, [up(), up(), up()]).is_ready);
     assert!(run(&mut tracker, 1, [up(), up(), up()]).is_ready);
     assert!(!run(&mut tracker, 1, [up(), up(), report(9, 1)]).is_ready);
-    let old = run(&mut tracker, 1, [up(), up(), Sample::Unimplemented]);
+    let old = run(&mut tracker, 1, [up(), up(), Sample::Outdated]);
     assert!(old.is_reachable && old.needs_upgrade && !old.is_ready);
 }
 

@@ -22,7 +22,7 @@ use super::segment::{NEWER_FORMAT, Record, decode};
 use super::store::{BackupStore, ObjectInfo};
 use crate::base::chunk_reader::read_chunk;
 use crate::persist::applied_state::LoadedState;
-use crate::persist::snapshot::bbolt::load_with_progress;
+use crate::persist::snapshot::bbolt;
 use crate::storage::disk_space::require_free_space;
 use crate::storage::fs::{OpenMode, RealDisk};
 use crate::storage::temp_dir::ScratchDir;
@@ -112,5 +112,5 @@ fn load(store: &dyn BackupStore, path: &Path, workspace: &Workspace<'_>) -> io::
     // An earlier attempt may have left files.
     workspace.files.remove_unused();
     let on_progress = |bytes, total| (workspace.on_progress)(Phase::Load, bytes, total);
-    load_with_progress(&*store.disk(), path, &workspace.files, &on_progress)
+    bbolt::load(&*store.disk(), path, &workspace.files, &on_progress)
 }

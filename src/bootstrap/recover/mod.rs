@@ -167,7 +167,6 @@ fn open_dir(
     let data_dir = DataDir::open(Arc::new(RealDisk), dir, config.wal_dir.as_deref())?;
     let mut data_dir = data_dir.unlock(&config.encryption)?;
     etcd_lineage::check(&data_dir)?;
-    data_dir.postpone_upgrade();
     log_encryption(&data_dir);
     let wal_options = wal_options(config, metrics, clock).sized_for(&RealDisk, data_dir.wal_dir());
     let wal_options = WalOptions { watermark: Some(watermark_path(&data_dir)), ..wal_options };

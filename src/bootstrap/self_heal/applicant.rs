@@ -281,9 +281,6 @@ impl Applicant {
                         Some(format!("{name} has no usable data and is waiting"))
                     }
                     Ok(_) => Some(format!("{name} has another --name, --initial-cluster or --initial-cluster-token")),
-                    Err(error) if autopilot::is_unimplemented(error) => {
-                        Some(format!("{name} runs an older release and must be upgraded"))
-                    }
                     Err(error) => Some(format!("{name} is unreachable ({error})")),
                 });
                 survey.round.extend(response.as_ref().ok().map(|response| (id, response.clone())));

@@ -35,7 +35,7 @@ impl Running {
         if former.cluster != 0 {
             return response.cluster_id == former.cluster;
         }
-        // Earlier releases report no tokens, but the initial cluster ID depends on the token.
+        // The initial cluster ID depends on the token.
         let has_initial_id =
             response.cluster_id == config.cluster_id() || initial_record::has_bootstrapped(config, response);
         // DNS discovery knows no names.

@@ -22,7 +22,7 @@
 //!
 //! *No second cluster.* The same token in two rounds proves that the directory was empty between
 //! them. So at the moment between the rounds, no initial member had data. One round would not prove
-//! that, because its responses may be arbitrarily far apart. Silence, an error, an older release
+//! that, because its responses may be arbitrarily far apart. Silence, an error
 //! and a corrupt directory never count as empty.
 //!
 //! *No vote under a former ID.* From that moment on, an initial ID goes only to the directory that

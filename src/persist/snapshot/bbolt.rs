@@ -1,5 +1,5 @@
 //! The state as one file in etcd's snapshot format, which is written only on demand: for
-//! `Maintenance.Snapshot`, backups, export, and peers of earlier releases.
+//! `Maintenance.Snapshot`, backups and export.
 //!
 //! It holds the buckets that etcd's tools read, plus a kelson bucket with the applied state and the
 //! store metadata.
@@ -11,11 +11,10 @@ use std::sync::Arc;
 use super::SnapshotContent;
 use crate::persist::LiveState;
 use crate::persist::applied_state::{AppliedState, LoadedState};
-use crate::persist::manifest::Manifest;
 use crate::proto::Version;
 use crate::proto::{Record, leasepb};
 
-use crate::state::{Export, Exportable, Meta, Revision, View};
+use crate::state::{Export, Exportable, Meta, Revision, Store, View};
 use crate::storage::backend::RevisionKey;
 use crate::storage::data_file::{DataFiles, Writer, invalid};
 use crate::storage::etcd_snapshot::{
@@ -26,8 +25,6 @@ use crate::storage::fs::{Disk, File};
 /// Keys in the kelson bucket.
 const APPLIED_STATE_KEY: &[u8] = b"mark";
 const META_KEY: &[u8] = b"state";
-/// The record bytes that an import writes between checks of the free space.
-const SPACE_CHECK_BYTES: usize = 1 << 20;
 
 /// A consistent point-in-time view of the state, to be written as a snapshot.
 pub struct StateView<V = View> {
@@ -53,13 +50,6 @@ impl StateView<Export> {
                 return Self { applied_state, meta, view };
             }
         }
-    }
-
-    /// Returns the state of `manifest`, without building its key index.
-    pub(super) fn of_manifest(manifest: &Manifest) -> io::Result<Self> {
-        let dead = manifest.stored.files.iter().map(|file| file.dead.to_vec()).collect();
-        let view = Export::of_files(&manifest.files, dead);
-        Ok(Self { applied_state: manifest.applied_state.clone(), meta: manifest.meta()?, view })
     }
 }
 
@@ -189,70 +179,29 @@ fn members(applied_state: &AppliedState, meta: &Meta) -> Vec<etcd_snapshot::Memb
     members.collect()
 }
 
-/// Verifies and loads a snapshot file. Its records go to new files in `dir`.
+/// Verifies and loads a snapshot file. Its records go to new files in `dir`, while a second thread
+/// hashes it. Calls `on_progress(done_bytes, total_bytes)`.
 ///
 /// # Errors
 /// Fails if the file is unreadable, its hash does not match, or kelson did not write it.
-pub fn load(disk: &dyn Disk, path: &Path, dir: &Arc<DataFiles>) -> io::Result<LoadedState> {
-    import(&SnapshotReader::open_on(disk, path)?, dir, |_| Ok(()))?.load()
-}
-
-/// Like [`load`], but verifies on a second thread, and calls `on_progress(done_bytes, total_bytes)`.
-///
-/// # Errors
-/// See [`load`].
-pub fn load_with_progress(
+pub fn load(
     disk: &dyn Disk,
     path: &Path,
     dir: &Arc<DataFiles>,
     on_progress: &dyn Fn(u64, u64),
 ) -> io::Result<LoadedState> {
     let reader = SnapshotReader::open_on(disk, path)?;
-    let (verified, manifest) = reader.while_verifying(disk, || {
-        copy_records(&reader, dir, |copied_bytes, _| {
-            on_progress(copied_bytes, reader.used_bytes());
-            Ok(())
-        })
+    let (verified, loaded) = reader.while_verifying(disk, || {
+        let (applied_state, meta) = read_kelson_bucket(&reader)?;
+        let mut done_bytes = 0;
+        let records = records(&reader)?.inspect(|item| {
+            done_bytes += item.as_ref().map_or(0, |(.., record)| record.size() as u64);
+            on_progress(done_bytes, reader.used_bytes());
+        });
+        Ok(LoadedState { store: Store::restore(meta, dir, records)?, applied_state })
     })?;
     verified?;
-    manifest?.load()
-}
-
-/// Verifies a snapshot file, and copies its records to new files in `dir`. Calls `check_space`
-/// after each `SPACE_CHECK_BYTES`, with the most bytes that it may write until the next call.
-pub(super) fn import(
-    reader: &SnapshotReader,
-    dir: &Arc<DataFiles>,
-    check_space: impl Fn(u64) -> io::Result<()>,
-) -> io::Result<Manifest> {
-    reader.verify_hash()?;
-    copy_records(reader, dir, |_, writer| check_space((SPACE_CHECK_BYTES + writer.pending_bytes()) as u64))
-}
-
-/// Copies the records to new files in `dir`. Calls `on_step` after each `SPACE_CHECK_BYTES`, with the
-/// bytes read so far.
-fn copy_records(
-    reader: &SnapshotReader,
-    dir: &Arc<DataFiles>,
-    on_step: impl Fn(u64, &Writer) -> io::Result<()>,
-) -> io::Result<Manifest> {
-    let (applied_state, meta) = read_kelson_bucket(reader)?;
-    let mut writer = Writer::new(dir);
-    let mut copied_bytes = 0;
-    let mut unchecked_bytes = 0;
-    for item in records(reader)? {
-        let (revision, is_tombstone, record) = item?;
-        unchecked_bytes += record.size();
-        if unchecked_bytes >= SPACE_CHECK_BYTES {
-            copied_bytes += unchecked_bytes as u64;
-            on_step(copied_bytes, &writer)?;
-            unchecked_bytes = 0;
-        }
-        if revision.main <= meta.revision {
-            writer.push(revision, is_tombstone, &record)?;
-        }
-    }
-    Ok(Manifest::new(applied_state, &meta, writer.finish()?))
+    loaded
 }
 
 /// Iterates over the revision, tombstone flag and record of each version in a snapshot file.

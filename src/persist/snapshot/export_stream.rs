@@ -1,5 +1,5 @@
 //! A state in etcd's format, with its hash, as a stream that takes no disk space. Used for base
-//! backups, and for peers of earlier releases.
+//! backups.
 
 use std::io::{self, BufWriter, Write};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};

@@ -2,7 +2,7 @@
 //! that it names, so taking one costs only what has changed.
 //!
 //! [`Snapshots`] holds the current one, and [`transfer`] copies it to another member. [`bbolt`]
-//! writes and reads etcd's format, for clients, backups and peers of earlier releases, and
+//! writes and reads etcd's format, for clients and backups, and
 //! [`convert`] prepares such a file for a restore. Every method that returns an [`io::Result`]
 //! blocks, and fails on an I/O error.
 

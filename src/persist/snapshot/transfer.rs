@@ -2,7 +2,6 @@
 //!
 //! ```text
 //! stream := "kelsontr"  frame(manifest)  frame(one byte per file: 1 if it is sent)  file*
-//!         | a snapshot in etcd's format                       to and from earlier releases
 //! file   := frame(block)+
 //! ```
 //!
@@ -18,16 +17,14 @@ use std::sync::atomic::AtomicBool;
 use bytes::{Buf, Bytes, BytesMut};
 use parking_lot::Mutex;
 
+use super::Snapshots;
 use super::superseded::SupersededFiles;
-use super::{ExportStream, Snapshots, StateView, bbolt};
 use crate::base::memory_budget;
 use crate::config::DiskReserve;
 use crate::persist::manifest::{Manifest, StoredManifest};
 use crate::storage::data_file::format::{self, Framing, frame_len};
 use crate::storage::data_file::{BlockWriter, DataFile, FilePin, invalid, is_data_loss};
 use crate::storage::disk_space::{require_free_space, reserve_size_bytes};
-use crate::storage::etcd_snapshot::SnapshotReader;
-use crate::storage::fs::{self, File};
 use crate::storage::transfer_pace::{PEER_IDLE_MAX, TransferProgress};
 
 /// The newest format of the stream. A stream has the format of its manifest.
@@ -48,15 +45,8 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
-    /// Prepares `manifest` for a peer that reads `format` and has the files `received`. Blocks.
-    ///
-    /// # Errors
-    /// Fails if the state cannot be loaded for a peer of an earlier release.
-    pub fn new(manifest: &Manifest, format: u32, received: &[u64]) -> io::Result<Self> {
-        if format < manifest.stored.format() {
-            let stream = ExportStream::start(StateView::of_manifest(manifest)?, || Ok(()))?;
-            return Ok(Self::of_parts(manifest, stream.bytes, Box::new(stream)));
-        }
+    /// Prepares `manifest` for a peer that has the files `received`.
+    pub fn new(manifest: &Manifest, received: &[u64]) -> Self {
         let is_sent = |file: &&Arc<DataFile>| !received.contains(&file.meta().id());
         let mut head = MAGIC.to_vec();
         Framing::default().encode(0, &manifest.stored.to_bytes(), &mut head);
@@ -69,16 +59,12 @@ impl Outgoing {
         let bytes = head.len() as u64 + files.iter().map(|file| file.meta().frame_bytes()).sum::<u64>();
         let frames: Vec<_> = files.iter().map(frames_of).collect();
         let parts = std::iter::once(Ok(head.into())).chain(frames.into_iter().flatten());
-        Ok(Self::of_parts(manifest, bytes, Box::new(parts)))
-    }
-
-    fn of_parts(manifest: &Manifest, bytes: u64, parts: Box<dyn Iterator<Item = io::Result<Bytes>> + Send>) -> Self {
         let progress = manifest
             .files
             .first()
             .map(|file| file.dir().transfer_pace().begin(bytes, PEER_IDLE_MAX))
             .unwrap_or_default();
-        Self { bytes, parts, rest: Bytes::new(), progress }
+        Self { bytes, parts: Box::new(parts), rest: Bytes::new(), progress }
     }
 }
 
@@ -153,8 +139,6 @@ enum Stage {
     Manifest,
     Selection,
     Files,
-    /// A snapshot in etcd's format, with its size so far.
-    Spool(Arc<dyn File>, u64),
 }
 
 impl Snapshots {
@@ -190,23 +174,13 @@ impl Incoming {
     pub fn write_all(&mut self, chunk: &[u8]) -> io::Result<()> {
         self.buffer.extend_from_slice(chunk);
         loop {
-            match &mut self.stage {
+            match self.stage {
                 Stage::Magic if self.buffer.len() < MAGIC.len() => return Ok(()),
                 Stage::Magic if self.buffer.starts_with(MAGIC) => {
                     self.buffer.advance(MAGIC.len());
                     self.stage = Stage::Manifest;
                 }
-                Stage::Magic => {
-                    self.snapshots.0.inbox.received.lock().clear();
-                    self.snapshots.dir().remove_unused();
-                    self.stage = Stage::Spool(self.snapshots.create_spool()?, 0);
-                }
-                Stage::Spool(file, bytes) => {
-                    fs::write_with_periodic_sync(&**file, *bytes, &self.buffer)?;
-                    *bytes += self.buffer.len() as u64;
-                    self.buffer.clear();
-                    return Ok(());
-                }
+                Stage::Magic => return Err(invalid("the stream is not a snapshot")),
                 Stage::Manifest | Stage::Selection | Stage::Files => match frame_len(&self.buffer) {
                     Some(len) if len as u64 > memory_budget::limit_bytes() / 2 => {
                         return Err(invalid("a block is too large for the memory limit"));
@@ -286,23 +260,10 @@ impl Incoming {
     /// # Errors
     /// Fails on an I/O error, or if the stream is truncated or corrupt.
     pub fn finish(mut self) -> io::Result<Arc<Manifest>> {
-        // The size of converted files is not known in advance, and they must not take the reserve.
-        let check_space = |bytes| match self.snapshots.lacks_space_for(bytes)? {
-            Some(_) => Err(io::Error::new(io::ErrorKind::StorageFull, "no space to convert the snapshot")),
-            None => Ok(()),
-        };
-        let manifest = match &self.stage {
-            Stage::Spool(file, _) => bbolt::import(
-                &SnapshotReader::from_file(file.clone(), self.snapshots.dir().path())?,
-                self.snapshots.dir(),
-                check_space,
-            ),
-            Stage::Files if self.missing.is_empty() && self.buffer.is_empty() => {
-                Manifest::with_files(std::mem::take(&mut self.stored), self.files.drain(..).flatten().collect())
-            }
-            _ => Err(invalid("the snapshot is truncated")),
-        };
-        manifest.map(Arc::new)
+        if !matches!(self.stage, Stage::Files) || !self.missing.is_empty() || !self.buffer.is_empty() {
+            return Err(invalid("the snapshot is truncated"));
+        }
+        Manifest::with_files(std::mem::take(&mut self.stored), self.files.drain(..).flatten().collect()).map(Arc::new)
     }
 }
 

@@ -4,7 +4,6 @@ use std::ops::Range;
 use std::path::Path;
 
 use super::*;
-use crate::persist::snapshot::transfer::FORMAT;
 use crate::storage::data_file::tests::{family_text, similar_value, with_large_files};
 use crate::storage::fs;
 
@@ -45,9 +44,7 @@ async fn defragmentation_erases_compacted_values_from_a_copied_dictionary() {
 
     // The receiver knows only from the manifest that the dictionary is stale.
     let receiver = open_large(&disk);
-    receiver
-        .commit(receive(&receiver, &stream_of(&sender.manifest().unwrap(), FORMAT, &[]).unwrap()).unwrap())
-        .unwrap();
+    receiver.commit(receive(&receiver, &stream_of(&sender.manifest().unwrap(), &[]).unwrap()).unwrap()).unwrap();
     let is_on_disk = |family| {
         let mut paths = receiver.dir().list().unwrap().into_iter().map(|name| receiver.dir().path().join(name));
         paths.any(|path| contains(&disk, &path, &family_text(family)[300..320]))
@@ -128,15 +125,6 @@ fn collection_never_takes_more_space_than_it_replaces() {
 }
 
 #[test]
-fn peer_that_reads_only_format_1_receives_etcds_format() {
-    let snapshots = open(&SimDisk::new());
-    populate(&snapshots);
-    let manifest = snapshots.manifest().unwrap();
-    assert!(manifest.stored.to_bytes().starts_with(b"kelsonmf\x02"));
-    assert_eq!(stream_of(&manifest, 1, &[]).unwrap(), stream_of(&manifest, 0, &[]).unwrap());
-}
-
-#[test]
 fn recorded_files_of_both_formats_are_read_sent_copied_and_collected() {
     let value_of = |key: usize| if key < 120 { similar_value(0, key) } else { key.to_string().into() };
     let assert_has = |store: &Store, step| {
@@ -152,7 +140,7 @@ fn recorded_files_of_both_formats_are_read_sent_copied_and_collected() {
             fs::replace(&disk, &Path::new(DIR).join(name), &std::fs::read(recorded).unwrap()).unwrap();
         }
         let snapshots = open_large(&disk);
-        let received = receive(&snapshots, &stream_of(&snapshots.manifest().unwrap(), format, &[]).unwrap()).unwrap();
+        let received = receive(&snapshots, &stream_of(&snapshots.manifest().unwrap(), &[]).unwrap()).unwrap();
         assert_eq!((received.stored.format(), received.files[0].has_dictionary()), (format, format == 2));
 
         for (store, is_copied) in [(load(&snapshots), true), (received.load().unwrap().store, false)] {

@@ -42,8 +42,8 @@ fn open_with(disk: &(impl Disk + Clone + 'static), options: &Options) -> Snapsho
 }
 
 /// Returns all bytes of a transfer.
-pub fn stream_of(manifest: &Manifest, format: u32, received: &[u64]) -> io::Result<Vec<u8>> {
-    let mut outgoing = Outgoing::new(manifest, format, received)?;
+pub fn stream_of(manifest: &Manifest, received: &[u64]) -> io::Result<Vec<u8>> {
+    let mut outgoing = Outgoing::new(manifest, received);
     let stream = outgoing.by_ref().collect::<io::Result<Vec<_>>>()?.concat();
     assert_eq!(stream.len() as u64, outgoing.bytes);
     Ok(stream)

@@ -1,10 +1,6 @@
 //! Tests of copying a snapshot to another member.
 
 use super::*;
-use crate::persist::snapshot::transfer::FORMAT;
-
-/// The format of earlier releases.
-const ETCD_FORMAT: u32 = 0;
 
 fn sent(disk: &SimDisk, options: &Options) -> Arc<Manifest> {
     let sender = open_with(disk, options);
@@ -16,20 +12,16 @@ fn sent(disk: &SimDisk, options: &Options) -> Arc<Manifest> {
 fn transfer_applies_the_key_of_the_receiver() {
     for from in [Options::default(), encrypted("a")] {
         for to in [Options::default(), encrypted("b")] {
-            for format in [FORMAT, ETCD_FORMAT] {
-                let (disk, stream) = (SimDisk::new(), stream_of(&sent(&SimDisk::new(), &from), format, &[]).unwrap());
-                let receiver = open_with(&disk, &to);
-                // The receiver's own file has the number of one of the sender's.
-                receiver.save(&model(1), applied_state(1)).unwrap();
-                let received = receive(&receiver, &stream).unwrap();
-                assert!(
-                    received.files.iter().all(|file| contains(&disk, &file.path(), "secret") == to.cipher.is_none())
-                );
-                receiver.commit(received).unwrap();
-                assert_no_leftovers(&receiver);
-                disk.crash(0.0, 1);
-                assert_recovers(&disk, &to, 3);
-            }
+            let (disk, stream) = (SimDisk::new(), stream_of(&sent(&SimDisk::new(), &from), &[]).unwrap());
+            let receiver = open_with(&disk, &to);
+            // The receiver's own file has the number of one of the sender's.
+            receiver.save(&model(1), applied_state(1)).unwrap();
+            let received = receive(&receiver, &stream).unwrap();
+            assert!(received.files.iter().all(|file| contains(&disk, &file.path(), "secret") == to.cipher.is_none()));
+            receiver.commit(received).unwrap();
+            assert_no_leftovers(&receiver);
+            disk.crash(0.0, 1);
+            assert_recovers(&disk, &to, 3);
         }
     }
 }
@@ -44,23 +36,21 @@ fn large_values_are_stored_and_sent_compressed() {
     sender.save(&store, applied_state(1)).unwrap();
     let manifest = sender.manifest().unwrap();
     assert!(manifest.file_bytes() < 10_000);
-    for (format, bytes) in [(FORMAT, 0..10_000), (ETCD_FORMAT, 1 << 20..2 << 20)] {
-        let stream = stream_of(&manifest, format, &[]).unwrap();
-        assert!(bytes.contains(&stream.len()));
-        assert_same(&receive(&Snapshots::memory_only(), &stream).unwrap().load().unwrap().store, &store);
-    }
+    let stream = stream_of(&manifest, &[]).unwrap();
+    assert!(stream.len() < 10_000);
+    assert_same(&receive(&Snapshots::memory_only(), &stream).unwrap().load().unwrap().store, &store);
 }
 
 #[test]
 fn interrupted_transfer_resumes_at_the_first_missing_file() {
     let manifest = sent(&SimDisk::new(), &Options::default());
-    let (stream, mut kept) = (stream_of(&manifest, FORMAT, &[]).unwrap(), BTreeSet::new());
+    let (stream, mut kept) = (stream_of(&manifest, &[]).unwrap(), BTreeSet::new());
     for len in (0..stream.len()).step_by(31) {
         let receiver = open(&SimDisk::new());
         assert!(receive(&receiver, &stream[..len]).is_err());
         let received = receiver.received_files();
         kept.insert(received.len());
-        let rest = stream_of(&manifest, FORMAT, &received).unwrap();
+        let rest = stream_of(&manifest, &received).unwrap();
         let omitted: u64 = manifest.files[..received.len()].iter().map(|file| file.meta().frame_bytes()).sum();
         assert_eq!(rest.len(), stream.len() - omitted as usize);
         assert_eq!(receive(&open(&SimDisk::new()), &rest).is_ok(), omitted == 0, "a restart forgets the files");
@@ -74,18 +64,16 @@ fn interrupted_transfer_resumes_at_the_first_missing_file() {
 #[test]
 fn corrupt_or_truncated_transfer_is_rejected_on_receipt() {
     let (manifest, receiver) = (sent(&SimDisk::new(), &Options::default()), open(&SimDisk::new()));
-    for (format, step) in [(ETCD_FORMAT, 1021), (FORMAT, 1)] {
-        let mut stream = stream_of(&manifest, format, &[]).unwrap();
-        for offset in (0..stream.len()).step_by(step).chain([1, 32, 33].map(|bytes| stream.len() - bytes)) {
-            assert!(receive(&receiver, &stream[..offset]).is_err(), "format {format}, {offset} bytes");
-            stream[offset] ^= 1;
-            assert!(receive(&receiver, &stream).is_err(), "format {format}, byte {offset}");
-            stream[offset] ^= 1;
-        }
-        assert!(receive(&receiver, &[&stream[..], &[0]].concat()).is_err());
-        drop(receive(&receiver, &stream).unwrap());
-        assert_no_leftovers(&receiver);
+    let mut stream = stream_of(&manifest, &[]).unwrap();
+    for offset in 0..stream.len() {
+        assert!(receive(&receiver, &stream[..offset]).is_err(), "{offset} bytes");
+        stream[offset] ^= 1;
+        assert!(receive(&receiver, &stream).is_err(), "byte {offset}");
+        stream[offset] ^= 1;
     }
+    assert!(receive(&receiver, &[&stream[..], &[0]].concat()).is_err());
+    drop(receive(&receiver, &stream).unwrap());
+    assert_no_leftovers(&receiver);
 }
 
 /// The copy would have valid checksums and hide the corruption.
@@ -97,14 +85,13 @@ fn corrupt_record_is_neither_sent_nor_rewritten() {
     snapshots.save(&store, applied_state(1)).unwrap();
     let manifest = snapshots.manifest().unwrap();
     disk.flip_bit(&manifest.files[0].path(), 30, 0).unwrap();
-    assert!(stream_of(&manifest, FORMAT, &[]).is_err() && manifest.files[0].is_damaged());
+    assert!(stream_of(&manifest, &[]).is_err() && manifest.files[0].is_damaged());
     assert!(gc::rewrite(&store, &store.files(), snapshots.dir()).is_err() && snapshots.corruption().is_some());
-    assert!(stream_of(&manifest, ETCD_FORMAT, &[]).is_err());
 }
 
 /// Starts a repair whose process is killed before the last byte, and returns the directory's names.
 fn interrupt_repair(disk: &SimDisk) -> BTreeSet<String> {
-    let stream = stream_of(&sent(&SimDisk::new(), &Options::default()), FORMAT, &[]).unwrap();
+    let stream = stream_of(&sent(&SimDisk::new(), &Options::default()), &[]).unwrap();
     let (receiver, copies) =
         Snapshots::scan(DataFiles::open(Arc::new(disk.clone()), DIR.into(), Options::default()).unwrap()).unwrap();
     receiver.release_interrupted_repair(copies.newest.as_ref()).unwrap();
@@ -146,25 +133,9 @@ fn interrupted_repair_keeps_the_files_that_an_older_manifest_omits() {
 }
 
 #[test]
-fn conversion_of_a_received_snapshot_keeps_the_disk_reserve() {
-    let (sender, store, disk) = (Snapshots::memory_only(), Store::new(), SimDisk::new());
-    for _ in 0..2 {
-        let value = vec![b'v'; 1 << 20].into();
-        apply(&store, &Command::Put(pb::PutRequest { key: "k".into(), value, ..Default::default() }));
-    }
-    sender.save(&store, applied_state(1)).unwrap();
-    let (stream, receiver) = (stream_of(&sender.manifest().unwrap(), ETCD_FORMAT, &[]).unwrap(), open(&disk));
-    let mut incoming = receiver.receive();
-    incoming.write_all(&stream).unwrap();
-    disk.set_faults(Faults { capacity_bytes: Some(disk.used_bytes() + 100_000), ..Faults::default() });
-    let error = incoming.finish().map(drop).unwrap_err();
-    assert!(error.to_string().contains("no space to convert"), "{error}");
-}
-
-#[test]
 fn transfer_that_cannot_fit_writes_no_file() {
     let (manifest, disk) = (sent(&SimDisk::new(), &Options::default()), SimDisk::new());
-    let (stream, receiver) = (stream_of(&manifest, FORMAT, &[]).unwrap(), open(&disk));
+    let (stream, receiver) = (stream_of(&manifest, &[]).unwrap(), open(&disk));
     let capacity_bytes = Some(disk.used_bytes() + manifest.file_bytes() / 2);
     disk.set_faults(Faults { capacity_bytes, ..Faults::default() });
     assert_eq!(receive(&receiver, &stream).map(drop).unwrap_err().kind(), io::ErrorKind::StorageFull);
@@ -180,7 +151,7 @@ fn encrypted_receiver_keeps_compressed_files_for_a_retry() {
         sender.save(&store, applied_state(index)).unwrap();
     }
     let (stream, receiver) =
-        (stream_of(&sender.manifest().unwrap(), FORMAT, &[]).unwrap(), open_with(&SimDisk::new(), &encrypted("a")));
+        (stream_of(&sender.manifest().unwrap(), &[]).unwrap(), open_with(&SimDisk::new(), &encrypted("a")));
     assert!(receive(&receiver, &stream[..stream.len() - 1]).is_err());
     assert_eq!((receiver.outdated_bytes(), receiver.received_files().len()), (0, 1));
     assert!(receive(&receiver, &stream).unwrap().files.iter().all(|file| file.needs_decompression()));
@@ -189,7 +160,7 @@ fn encrypted_receiver_keeps_compressed_files_for_a_retry() {
 #[test]
 fn superseded_files_go_only_for_a_snapshot_that_is_new_enough_and_fits() {
     let manifest = sent(&SimDisk::new(), &Options::default());
-    let stream = stream_of(&manifest, FORMAT, &[]).unwrap();
+    let stream = stream_of(&manifest, &[]).unwrap();
     for (index, free_bytes, is_deleted) in [(4, 1 << 20, false), (3, 0, false), (3, 1 << 20, true)] {
         let disk = SimDisk::new();
         open(&disk).save(&model(1), applied_state(1)).unwrap();
@@ -207,7 +178,7 @@ fn superseded_files_go_only_for_a_snapshot_that_is_new_enough_and_fits() {
 fn revoked_transfer_keeps_no_replaced_file() {
     let sender = open(&SimDisk::new());
     let store = populate(&sender);
-    let [mut prompt, mut slow] = [(); 2].map(|()| Outgoing::new(&sender.manifest().unwrap(), FORMAT, &[]).unwrap());
+    let [mut prompt, mut slow] = [(); 2].map(|()| Outgoing::new(&sender.manifest().unwrap(), &[]));
     sender.dir().revoke_pins();
     assert!(prompt.all(|chunk| chunk.is_ok()));
     collect(&store, &sender).unwrap();
@@ -219,7 +190,7 @@ fn revoked_transfer_keeps_no_replaced_file() {
 #[test]
 fn files_of_an_interrupted_transfer_count_as_free_space() {
     let manifest = sent(&SimDisk::new(), &Options::default());
-    let stream = stream_of(&manifest, FORMAT, &[]).unwrap();
+    let stream = stream_of(&manifest, &[]).unwrap();
     let bytes = stream.len() as u64;
     let disk = SimDisk::new();
     let receiver = open(&disk);
@@ -230,7 +201,7 @@ fn files_of_an_interrupted_transfer_count_as_free_space() {
 
     // Reused files are not free, so the next offer must be rejected instead of failing in the same way.
     disk.set_faults(Faults { capacity_bytes: Some(disk.used_bytes()), ..Faults::default() });
-    let rest = stream_of(&manifest, FORMAT, &receiver.received_files()).unwrap();
+    let rest = stream_of(&manifest, &receiver.received_files()).unwrap();
     assert_eq!(receive(&receiver, &rest).err().unwrap().kind(), io::ErrorKind::StorageFull);
     assert!(receiver.received_files().is_empty());
     assert!(receiver.lacks_space_for(bytes).unwrap().is_some());
@@ -240,13 +211,11 @@ fn files_of_an_interrupted_transfer_count_as_free_space() {
 fn writes_are_paced_by_the_chunks_that_were_sent() {
     let manifest = sent(&SimDisk::new(), &Options::default());
     let pace = manifest.files[0].dir().transfer_pace();
-    for format in [FORMAT, ETCD_FORMAT] {
-        let mut outgoing = Outgoing::new(&manifest, format, &[]).unwrap();
-        pace.poll(100);
-        pace.poll(50);
-        assert!(pace.is_behind());
-        outgoing.by_ref().for_each(drop);
-        pace.poll(50);
-        assert!(!pace.is_behind());
-    }
+    let mut outgoing = Outgoing::new(&manifest, &[]);
+    pace.poll(100);
+    pace.poll(50);
+    assert!(pace.is_behind());
+    outgoing.by_ref().for_each(drop);
+    pace.poll(50);
+    assert!(!pace.is_behind());
 }

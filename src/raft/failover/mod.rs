@@ -5,7 +5,6 @@
 //! is refused. It then requests pre-votes, after a delay that depends on its rank. A voter ignores
 //! the leader's lease only if it finds the leader down as well, which it checks for each request.
 //! Raft's state is untouched until a quorum has granted the pre-vote, so a false hint needs no undo.
-//! The messages are ordinary ones: an earlier release grants them once the lease has expired.
 //!
 //! A leader that can open connections but accepts none keeps its lease, although no follower can
 //! forward to it. A member takes it for down too, once its calls have failed for several timeouts.

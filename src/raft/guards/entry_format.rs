@@ -38,7 +38,7 @@ async fn query_entry_format(replica: &Replica, id: u64) -> Option<u32> {
     response.ok().map(|response| response.entry_format)
 }
 
-/// Checks that every reported format is at least `format`. Builds that predate the field report 0.
+/// Checks that every reported format is at least `format`.
 fn check(format: u32, reports: &[(u64, Option<u32>)]) -> Result<(), Error> {
     let can_decode = |supported: Option<u32>| supported.is_some_and(|supported| supported >= format);
     reports.iter().find(|(_, supported)| !can_decode(*supported)).map_or(Ok(()), |(id, _)| Err(Error::Unreadable(*id)))

@@ -14,7 +14,7 @@
 //! history with others like it. If it has served in a peer's history, that peer rejects it, and it
 //! exits as rolled back (`rollback`).
 //!
-//! A member without a data directory, or of an earlier release, has no lineage and is not checked.
+//! A member without a data directory has no lineage and is not checked.
 
 use std::collections::BTreeSet;
 use std::io;

@@ -5,8 +5,7 @@
 //! new secret, the receiver calls the claimed sender at its address in the membership and asks
 //! whether the secret is its own. After that, a message costs one comparison. An impostor can
 //! neither guess a secret nor respond at a member's address. An attacker that can read or modify
-//! peer traffic, or has taken over a member's address, is only stopped by mutual TLS. A version
-//! without secrets sends none, and is accepted for as long as the callback confirms that.
+//! peer traffic, or has taken over a member's address, is only stopped by mutual TLS.
 //!
 //! # Unknown senders
 //!
@@ -89,6 +88,9 @@ impl PeerAuth {
     pub async fn admit(&self, envelope: Option<&Envelope>) -> Result<(), Rejection> {
         let envelope = self.check_envelope(envelope)?;
         let sender = self.authenticate(envelope).await?;
+        if sender.is_outdated() {
+            return Err(Rejection::Outdated(sender.id));
+        }
         if sender.has_other_origin() {
             return Err(Rejection::OriginMismatch);
         }

@@ -28,6 +28,9 @@ pub enum Rejection {
     /// The claimed sender is unknown, or did not confirm the secret.
     #[error("the sender could not be authenticated as member {0:x}")]
     Unauthenticated(u64),
+    /// The sender's release is too old.
+    #[error("{}", transport::release::describe_outdated(&format!("{:x}", .0)))]
+    Outdated(u64),
     /// The message names an unknown Raft group.
     #[error("no Raft group {0}")]
     UnknownGroup(u32),

@@ -13,9 +13,8 @@
 //! 4. The leader steps down if a lost acknowledgement is for an uncommitted entry, because openraft
 //!    would keep counting it. The next leader starts counting from scratch.
 //!
-//! A member of an older release ignores the records. The leader sees its loss as a conflict at an
-//! acknowledged entry, and treats it as unreachable for the rest of the term
-//! (`raft::network`).
+//! If the leader first sees the loss as a conflict at an acknowledged entry, it treats the member as
+//! unreachable for the rest of the term (`raft::network`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

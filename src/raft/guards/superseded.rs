@@ -6,7 +6,6 @@ use std::io;
 use std::time::Duration;
 
 use crate::persist::snapshot::superseded::Marker;
-use crate::persist::snapshot::transfer;
 use crate::proto::peer;
 use crate::raft::exit::Exit;
 use crate::raft::replica::Replica;
@@ -25,7 +24,7 @@ pub(in crate::raft) async fn make_space_for_snapshot(
     let last = header.last.map(codec::decode_log_id);
     // Only an entry that this member lacks proves that a quorum has the state without it.
     let Some(last) = last.filter(|_| last > replica.log_store.last()) else { return Ok(()) };
-    if replica.storage.disk_space.request_space() < RECLAIM_TIME || !sends_data_files(replica, leader).await {
+    if replica.storage.disk_space.request_space() < RECLAIM_TIME {
         return Ok(());
     }
     let snapshots = replica.storage.snapshots.clone();
@@ -37,12 +36,4 @@ pub(in crate::raft) async fn make_space_for_snapshot(
         exit.halt(reason.to_owned()).await;
     }
     Ok(())
-}
-
-/// Returns false if member `id` is unreachable, or sends etcd's format, which takes space twice.
-async fn sends_data_files(replica: &Replica, id: u64) -> bool {
-    let Some(peer) = replica.peers.get(id) else { return false };
-    let request = peer::ConfirmRequest { envelope: peer.envelope(), ..peer::ConfirmRequest::default() };
-    let response = peer.call_control(peer.response_timeout, &request).await;
-    response.is_ok_and(|response| response.transfer_format >= transfer::FORMAT)
 }

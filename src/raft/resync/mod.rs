@@ -112,12 +112,8 @@ impl ResyncServer {
             return Err(Error::Fatal(format!("no snapshot reaches entry {index} yet")));
         };
         let send_permit = self.send_permit.clone().try_acquire_owned().map_err(|_| Error::TooManyRequests)?;
-        let to_fatal = |error: io::Error| Error::Fatal(format!("snapshot: {error}"));
         let last_index = manifest.applied_state.index();
-        let prepare = crate::base::blocking::spawn(move || {
-            Outgoing::new(&manifest, request.transfer_format, &request.received_files)
-        });
-        let outgoing = prepare.await.map_err(io::Error::other).flatten().map_err(to_fatal)?;
+        let outgoing = Outgoing::new(&manifest, &request.received_files);
         let (_, chunks) = stream_snapshot(outgoing, self.replica.log_store.catch_up_io.clone());
         let storage = self.replica.storage.clone();
         let chunks = chunks

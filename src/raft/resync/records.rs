@@ -63,7 +63,7 @@ fn run_of(requested: &Range<Revision>, response: RecordsResponse) -> RecordRun {
 impl From<CallError> for Unfetched {
     fn from(failure: CallError) -> Self {
         tracing::debug!(%failure, "a request for records failed");
-        let lasting = [Code::Unimplemented, Code::FailedPrecondition, Code::PermissionDenied];
+        let lasting = [Code::FailedPrecondition, Code::PermissionDenied];
         match failure {
             CallError::Unknown(status) if lasting.contains(&status.code()) => Self::Lacking,
             _ => Self::Unavailable,
@@ -184,7 +184,7 @@ impl ResyncClient {
     /// manifest, which is needed if that member is repairing its files too.
     ///
     /// # Errors
-    /// Fails if the member does not respond, or belongs to an earlier release or another history.
+    /// Fails if the member does not respond, or belongs to another history.
     pub async fn reach(&self, id: Option<u64>, urls: &[String]) -> Result<Envelope, Unfetched> {
         let reported = self.envelope_to(urls.to_vec()).await.ok();
         let envelope = reported.or(id.map(|id| self.envelope(id))).ok_or(Unfetched::Unavailable)?;

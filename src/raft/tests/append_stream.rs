@@ -34,20 +34,17 @@ fn commit(index: u64) -> peer::AppendRequest {
 
 /// A follower that acknowledges its requests, but never ends its response stream.
 #[derive(Clone)]
-struct MockFollower {
-    accepts_commit_notices: bool,
-}
+struct MockFollower;
 
 impl MockFollower {
     async fn acknowledge(self, mut requests: h2::RecvStream, mut respond: h2::server::SendResponse<Bytes>) {
-        let Self { accepts_commit_notices } = self;
         let mut responses = respond.send_response(http::Response::new(()), false).unwrap();
         while let Some(frame) = requests.data().await.and_then(Result::ok).filter(|frame| !frame.is_empty()) {
             let request = peer::AppendRequest::decode(frame.slice(5..)).unwrap();
-            assert_eq!(request.is_commit_notice, accepts_commit_notices && request.entries.is_empty());
+            assert_eq!(request.is_commit_notice, request.entries.is_empty());
             if !request.is_commit_notice {
                 let matching = codec::last_log_id(&request).map(codec::encode_log_id);
-                let response = peer::AppendResponse { matching, accepts_commit_notices, ..Default::default() };
+                let response = peer::AppendResponse { matching, ..Default::default() };
                 responses.send_data(encode_frame(&response), false).unwrap();
             }
         }
@@ -94,12 +91,7 @@ async fn replicate_and_stop(follower: MockFollower) -> Vec<u64> {
 
 #[tokio::test]
 async fn stopped_stream_ends_once_every_request_but_the_notices_has_a_response() {
-    let (current, earlier) = tokio::join!(
-        replicate_and_stop(MockFollower { accepts_commit_notices: true }),
-        replicate_and_stop(MockFollower { accepts_commit_notices: false }),
-    );
-    assert_eq!(current, [0, 1]);
-    assert_eq!(earlier, [0, 0, 1], "an earlier release responds to every request");
+    assert_eq!(replicate_and_stop(MockFollower).await, [0, 1]);
 }
 
 #[tokio::test]

@@ -9,7 +9,6 @@ use openraft::storage::RaftSnapshotBuilder as _;
 
 use super::*;
 use crate::persist::raft_types::{Entry, Membership, Payload, Proposal, SnapshotMeta, StoredMembership, log_id};
-use crate::persist::snapshot::transfer::FORMAT;
 use crate::persist::snapshot::{Snapshot, snapshot_of};
 use crate::persist::tests::{assert_no_leftovers, receive, stream_of};
 use crate::state::LeaseChange;
@@ -102,7 +101,7 @@ async fn populated_member(snapshots: Snapshots) -> Member {
 
 /// Copies a snapshot in chunks, like the transport, and returns it as Raft would receive it.
 fn send(snapshot: &Snapshot, to: &Snapshots) -> io::Result<Snapshot> {
-    receive(to, &stream_of(&snapshot.snapshot.manifest, FORMAT, &[])?).map(snapshot_of)
+    receive(to, &stream_of(&snapshot.snapshot.manifest, &[])?).map(snapshot_of)
 }
 
 #[tokio::test]
@@ -187,29 +186,27 @@ async fn stale_or_mismatched_snapshot_is_not_installed() {
 #[tokio::test]
 async fn wrong_hash_is_rejected_whether_or_not_snapshot_is_loaded() {
     let Snapshot { meta, snapshot } = populated_member(Snapshots::memory_only()).await.build_snapshot().await;
-    for format in [0, FORMAT] {
-        let intact = stream_of(&snapshot.manifest, format, &[]).unwrap();
-        let mut corrupted = intact.clone();
-        corrupted[intact.len() - 1] ^= 1;
-        let vote = Some(peer::Ballot { term: 3, member_id: 1, committed: true });
-        let last = meta.last_log_id.map(codec::encode_log_id);
-        let header = peer::SnapshotHead { envelope: None, vote, last, bytes: intact.len() as u64 };
-        let add_voter = |options: &mut Options| drop(options.initial_members.insert(1, MemberInfo::default()));
-        let node = start_node(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), add_voter).await;
-        for (sent, is_accepted, revision) in [(&corrupted, false, 1), (&intact, true, 4), (&corrupted, false, 4)] {
-            let chunks = stream::iter([bytes::Bytes::copy_from_slice(sent)]);
-            assert_eq!(node.handle_snapshot(header, Box::pin(chunks)).await.is_ok(), is_accepted);
-            assert_eq!(node.store().revision(), revision);
-        }
-        node.shutdown().await;
+    let intact = stream_of(&snapshot.manifest, &[]).unwrap();
+    let mut corrupted = intact.clone();
+    corrupted[intact.len() - 1] ^= 1;
+    let vote = Some(peer::Ballot { term: 3, member_id: 1, committed: true });
+    let last = meta.last_log_id.map(codec::encode_log_id);
+    let header = peer::SnapshotHead { envelope: None, vote, last, bytes: intact.len() as u64 };
+    let add_voter = |options: &mut Options| drop(options.initial_members.insert(1, MemberInfo::default()));
+    let node = start_node(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), add_voter).await;
+    for (sent, is_accepted, revision) in [(&corrupted, false, 1), (&intact, true, 4), (&corrupted, false, 4)] {
+        let chunks = stream::iter([bytes::Bytes::copy_from_slice(sent)]);
+        assert_eq!(node.handle_snapshot(header, Box::pin(chunks)).await.is_ok(), is_accepted);
+        assert_eq!(node.store().revision(), revision);
     }
+    node.shutdown().await;
 }
 
 /// A read error after the hash check must not reach Raft, where it would be fatal.
 #[tokio::test]
 async fn read_error_rejects_snapshot_and_retry_succeeds() {
     let Snapshot { meta, snapshot } = populated_member(Snapshots::memory_only()).await.build_snapshot().await;
-    let sent = stream_of(&snapshot.manifest, FORMAT, &[]).unwrap();
+    let sent = stream_of(&snapshot.manifest, &[]).unwrap();
     let (last, sent) = (meta.last_log_id.map(codec::encode_log_id), bytes::Bytes::from(sent));
     let vote = Some(peer::Ballot { term: 3, member_id: 1, committed: true });
     let header = peer::SnapshotHead { envelope: None, vote, last, bytes: sent.len() as u64 };

@@ -62,7 +62,7 @@ async fn corrupt_snapshot_is_not_sent() {
     let (_, snapshot) = client_and_snapshot(spawn_full_peer().await.0, &disk).await;
     let file = &snapshot.snapshot.manifest.files[0];
     disk.flip_bit(&file.path(), 30, 0).unwrap();
-    let outgoing = Outgoing::new(&snapshot.snapshot.manifest, FORMAT, &[]).unwrap();
+    let outgoing = Outgoing::new(&snapshot.snapshot.manifest, &[]);
     let bytes_before_file = outgoing.bytes - file.meta().frame_bytes();
     let (reader, chunks) = network::stream_snapshot(outgoing, Default::default());
     let chunks: Vec<_> = futures_util::StreamExt::collect(chunks).await;

@@ -125,7 +125,7 @@ pub fn payload_bytes(request: &peer::AppendRequest) -> usize {
 /// Encodes an AppendEntries response. The protocol has no conflict hints, so the leader finds the
 /// last common entry by binary search.
 pub fn encode_append_response(result: AppendResult<TypeConfig>) -> peer::AppendResponse {
-    let response = peer::AppendResponse { watched: true, accepts_commit_notices: true, ..Default::default() };
+    let response = peer::AppendResponse { accepts_commit_notices: true, ..Default::default() };
     match result {
         Ok(matching) => peer::AppendResponse { matching: matching.map(encode_log_id), ..response },
         Err(AppendError::Conflict { log_id: at, .. }) => {

@@ -18,6 +18,7 @@ pub mod connection;
 pub mod dial;
 pub mod lineage;
 mod peer;
+pub mod release;
 pub mod restore_digest;
 mod tie_break;
 

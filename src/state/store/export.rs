@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
 
 use super::Store;
 use super::scan::Scan;
@@ -15,7 +14,6 @@ use crate::state::View;
 use crate::state::mvcc::hash::retained_filter;
 use crate::state::mvcc::records::Records;
 use crate::state::mvcc::revision_iter::Entries;
-use crate::storage::data_file::DataFile;
 
 /// All retained versions of one state, including tombstones. Iterating blocks, and yields an error
 /// if a file is unreadable.
@@ -111,14 +109,6 @@ impl PendingExport {
 }
 
 impl Export {
-    /// Selects the records of `files` that are not in their bitmaps of dead records. They may include
-    /// versions that a compaction has yet to drop.
-    pub fn of_files(files: &[Arc<DataFile>], dead: Vec<Vec<u8>>) -> Self {
-        let mut records = Records::default();
-        records.set_files(files);
-        Self::new(records, dead, RevisionSet::default())
-    }
-
     fn new(records: Records, omitted: Vec<Vec<u8>>, unflushed: RevisionSet) -> Self {
         let bitmap_bytes: usize = omitted.iter().map(Vec::len).sum();
         let bytes = records.heap_bytes() as usize + bitmap_bytes;

@@ -93,8 +93,6 @@ pub use self::volumes::Volumes;
 /// Layout version. Version 1 had snapshot files and a checkpoint; see `persist::upgrade`.
 /// Version 2 had data files of format 1 only, and needs no conversion.
 pub const FORMAT: u32 = 3;
-/// The version of release 0.2.0; see [`DataDir::postpone_upgrade`].
-const PREVIOUS_FORMAT: u32 = 2;
 /// The database of an etcd member.
 pub const ETCD_DB: &str = "member/snap/db";
 /// The WAL of an etcd member without `--wal-dir`.
@@ -160,8 +158,6 @@ pub struct DataDir {
     paths: Paths,
     purpose: Purpose,
     is_new: bool,
-    /// The layout version that [`DataDir::commit`] writes.
-    format: u32,
     /// True if the `unstarted` marker existed before [`DataDir::commit`].
     was_unstarted: bool,
     /// True if etcd's files are present but there is no import record for them.
@@ -278,7 +274,6 @@ impl DataDir {
             paths,
             purpose,
             is_new,
-            format: FORMAT,
             was_unstarted,
             has_unrecorded_etcd,
             cipher: None,
@@ -364,30 +359,6 @@ impl DataDir {
         Ok(())
     }
 
-    /// Lets a directory of the previous version keep that version until
-    /// [`DataDir::finish_upgrade`], so that its release still opens it after a failed start. This is
-    /// safe even if the start flushes, because that release refuses a newer manifest.
-    pub fn postpone_upgrade(&mut self) {
-        if has_version(&*self.disk, &self.paths.member.join(VERSION), PREVIOUS_FORMAT) {
-            self.format = PREVIOUS_FORMAT;
-        }
-    }
-
-    /// Writes the version that [`DataDir::postpone_upgrade`] has held back. A failure is only logged,
-    /// because the next start tries again.
-    pub fn finish_upgrade(&mut self) {
-        if self.format == FORMAT {
-            return;
-        }
-        self.format = FORMAT;
-        match self.write_version(&self.paths.member) {
-            Ok(()) => self.write_outer_version(),
-            Err(error) => {
-                tracing::warn!(%error, "cannot record the new layout of the data directory; the next start retries");
-            }
-        }
-    }
-
     /// Performs the part of [`DataDir::commit`] that a full disk postpones.
     pub fn write_layout(&mut self) -> Result<(), Error> {
         self.pair()?;
@@ -404,10 +375,10 @@ impl DataDir {
 
     fn write_version(&self, dir: &Path) -> Result<(), Error> {
         let path = dir.join(VERSION);
-        if has_version(&*self.disk, &path, self.format) {
+        if has_current_version(&*self.disk, &path) {
             return Ok(());
         }
-        fs::replace(&*self.disk, &path, format!("{}\n", self.format).as_bytes()).map_err(io_error("write", &path))
+        fs::replace(&*self.disk, &path, format!("{FORMAT}\n").as_bytes()).map_err(io_error("write", &path))
     }
 
     /// Prevents etcd from starting here, empty or with stale data, and prevents its old database
@@ -663,11 +634,11 @@ pub(super) fn snapshot_path(data_dir: &Path) -> PathBuf {
 
 /// Returns true if `data_dir` is known to have the layout version [`FORMAT`]. Takes no lock.
 pub fn has_current_layout(disk: &dyn Disk, data_dir: &Path) -> bool {
-    has_version(disk, &data_dir.join(MEMBER).join(VERSION), FORMAT)
+    has_current_version(disk, &data_dir.join(MEMBER).join(VERSION))
 }
 
-fn has_version(disk: &dyn Disk, path: &Path, format: u32) -> bool {
-    fs::read(disk, path).is_ok_and(|text| text == format!("{format}\n").as_bytes())
+fn has_current_version(disk: &dyn Disk, path: &Path) -> bool {
+    fs::read(disk, path).is_ok_and(|text| text == format!("{FORMAT}\n").as_bytes())
 }
 
 /// See [`DataDir::data_files_dir`].

@@ -1,5 +1,5 @@
 //! Reads and writes etcd's snapshot format, as produced by `etcdctl snapshot save` and consumed by
-//! `etcdutl snapshot restore`. kelson uses this format for backups, for peers of earlier releases,
+//! `etcdutl snapshot restore`. kelson uses this format for backups,
 //! and for migration to and from etcd.
 //!
 //! This module defines the buckets and their content. The submodules `bolt_reader` and

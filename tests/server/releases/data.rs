@@ -71,49 +71,6 @@ async fn assert_data_files_are_served(release: &str, name: &str, flags: &[&str])
     fixture.assert_served(&["a"], flags).await;
 }
 
-#[tokio::test]
-async fn start_with_an_unusable_listener_or_audit_log_leaves_the_layout_of_the_release() {
-    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let port_in_use = format!("--listen-metrics-urls=http://{}", taken.local_addr().unwrap());
-    let mistakes = [
-        (port_in_use.as_str(), "in use"),
-        ("--listen-client-http-urls=unix:///nonexistent/client.sock", "listen on /nonexistent/client.sock"),
-        ("--listen-client-http-urls=unix:///tmp/client.sock/", "listen on /tmp/client.sock/"),
-        ("--audit-log=/nonexistent/audit.log", "--audit-log /nonexistent/audit.log"),
-        ("--audit-log=a", "--audit-log a: "),
-    ];
-    for release in FULLY_RECORDED {
-        let fixture = Fixture::unpack(release, "stopped");
-        let versions = || ["a/version", "a/member/version"].map(|name| fs::read(fixture.path(name)).ok());
-        let before = versions();
-        for (flag, error) in mistakes {
-            fixture.assert_refused(&[flag], error).await;
-            assert_eq!(versions(), before, "{release}: {flag}");
-        }
-    }
-}
-
-#[tokio::test]
-async fn start_that_fails_after_recovery_leaves_the_layout_and_manifest_of_release_59016ed() {
-    for name in ["stopped", "killed"] {
-        let fixture = Fixture::unpack("59016ed", name);
-        let files = ["a/version", "a/member/version", "a/member/state/data/MANIFEST"];
-        let contents = || files.map(|name| fs::read(fixture.path(name)).ok());
-        let before = contents();
-        let history = fixture.path("a/member/history");
-        let saved = fixture.path("history");
-        fs::rename(&history, &saved).unwrap();
-        fs::create_dir(&history).unwrap();
-        fixture.assert_refused(&[], "loaded state").await;
-        assert_eq!(contents(), before);
-
-        fs::remove_dir(&history).unwrap();
-        fs::rename(&saved, &history).unwrap();
-        fixture.assert_served(&["a"], &[]).await;
-        assert_eq!(fs::read_to_string(fixture.path("a/version")).unwrap(), "3\n");
-    }
-}
-
 async fn assert_each_release_is_served(name: &str, flags: &[&str]) {
     for release in BEFORE_59016ED {
         assert_each_source_is_served(release, name, flags).await;

@@ -18,7 +18,7 @@ STORES = "tests/stores/run.sh s3 az"
 DEPLOY = "GUIDES_PYTHON=/usr/bin/python3 deploy/test"
 IMAGE = 'PACKAGES="$TOOLS/image-packages" packages/image/test.sh "$KELSON"'
 KUBEADM = 'PACKAGES="$TOOLS/image-packages" /usr/bin/python3 tests/kubeadm/run.py "$KELSON"'
-UPGRADE_LARGE = 'tests/upgrade_large.py "$(tests/build-release 59016ed)" "$KELSON"'
+UPGRADE_LARGE = 'tests/upgrade_large.py "$(tests/build-release c7d26340)" "$KELSON"'
 QUICK_SCENARIOS = (
     "full-disk one-failed-sync all-syncs-fail one-failed-write read-only torn-tail truncated-segment flipped-bit "
     "rotten-snapshot second-process restore-killed leftovers added-at-once last-term odd-requests empty-hash"
@@ -33,14 +33,14 @@ def kubernetes(arguments: str) -> str:
     return f'tests/kubernetes/run.sh {arguments} --keep "$OUT"'
 
 
-def upgrade(commit: str, is_quick: bool) -> Suite:
+def upgrade(commit: str) -> Suite:
     command = f'tests/upgrade.py "$(tests/build-release {commit})" "$KELSON"'
     return Suite(
         f"upgrade-{commit}", "faults",
         f"A cluster of release {commit} is upgraded one member at a time, and rolled back, under writes.",
         formats.UPGRADE, (tools.release(commit),),
         full=command,
-        quick=command if is_quick else None,
+        quick=command,
     )
 
 
@@ -72,7 +72,7 @@ SUITES = (
         quick=jepsen("suite pressure --only short"),
         timeout_minutes=60,
     ),
-    upgrade("59016ed", is_quick=True),
+    upgrade("c7d26340"),
     Suite(
         "differential", "compatibility",
         "kelson and etcd give the same responses to random requests, except for "
@@ -331,15 +331,13 @@ SUITES = (
     ),
     Suite(
         "upgrade-large", "faults",
-        "A cluster of release 0.2.0 with 2 GB, encryption and continuous backups is upgraded one member at a time, "
+        "A cluster of release 0.3.0 with 2 GB, encryption and continuous backups is upgraded one member at a time, "
         "and rolled back, under writes. Its backups are restored after each. A second, small run adds compression.",
-        formats.UPGRADE_LARGE, (tools.release("59016ed"),),
+        formats.UPGRADE_LARGE, (tools.release("c7d26340"),),
         # Encrypted members write the compressed formats, which 0.2.0 cannot read, only with this flag.
         full=f"{UPGRADE_LARGE} && {UPGRADE_LARGE} --megabytes 100 --encryption-compress",
         timeout_minutes=60,
     ),
-    upgrade("a1a0f98", is_quick=False),
-    upgrade("816d222", is_quick=False),
     Suite(
         "known-bugs", "faults",
         "The harness detects [planted bugs and known etcd bugs](../../jepsen/FOUND.md).",

@@ -256,6 +256,7 @@ fn rejection_status(rejection: &Rejection) -> Status {
         | Rejection::Diverged(_)
         | Rejection::HistoryMismatch
         | Rejection::NoKey
+        | Rejection::Outdated(_)
         | Rejection::OriginMismatch => Status::failed_precondition(rejection.to_string()),
     }
 }

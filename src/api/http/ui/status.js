@@ -148,7 +148,7 @@ async function look(member, isHere) {
   // One that is cut off from the others still answers.
   if (fault && states.get(member.name).state !== 'running') return { ...found, trouble: fault };
   let health = await relayedHealth(member);
-  // The browser may get further: the serving member can be cut off, and earlier releases relay less.
+  // The browser may get further: the serving member can be cut off.
   if (!health?.metrics) health = await directHealth(found).catch((error) => health ?? { status: null, problem: error.message });
   found.status = health.status;
   found.trouble = health.status ? fault ?? (leaderOf(health.status) ? health.problem : NO_LEADER) : health.problem;
@@ -243,7 +243,7 @@ function faultOf({ name }) {
   return isApart ? 'isolated' : unreached.length > 0 ? `cannot reach ${unreached.join(', ')}` : null;
 }
 
-/** A member's view of automatic repair, or null. Earlier releases lack the endpoint. */
+/** A member's view of automatic repair, or null. */
 function fetchAutopilot(url) {
   return fetched(`${url}/debug/autopilot`).then((response) => (response.ok ? response.json() : null)).catch(() => null);
 }
@@ -332,7 +332,6 @@ function showMembers() {
     const lag = newest - Number(status?.raftAppliedIndex ?? newest);
     // The members are asked one after the other, and the others go on meanwhile.
     const facts = status?.header && !trouble ? [lag > 1000 ? `${count(lag)} entries behind` : 'up to date', `${bytes(Number(status.dbSizeInUse ?? 0))} of data`] : [];
-    if (status && !status.header) facts.push('earlier release, no details');
     const priority = autopilotEntry(member.ID)?.leader_priority ?? null;
     if (priority !== null) facts.push(`priority ${priority}`);
     const [encryption, ...uncovered] = encryptionOf(member);
@@ -431,8 +430,6 @@ export async function lookAtHistory() {
   // Another member's, by now.
   if (member !== here()) return;
   const { unix_seconds: times, interval_seconds: _, samples_max: __, ...figures } = answer;
-  // Members of 0.2.0 and earlier lack this series.
-  figures.disk_bytes ??= times.map(() => null);
   const joined = (before, after) => [...(before ?? []), ...after].slice(-SAMPLES_MAX);
   known.history = {
     times: joined(known.history?.times, times),

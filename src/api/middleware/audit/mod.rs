@@ -188,16 +188,6 @@ impl Drop for Audit {
     }
 }
 
-/// Opens the audit log's file, if it has one, so that a start can fail early. The caller keeps the
-/// file until [`Audit::open`] returns, because the reader of a FIFO would otherwise see its end.
-///
-/// # Errors
-/// Fails if the file cannot be opened for writing.
-pub fn open_early(config: &AuditLog) -> io::Result<Option<File>> {
-    let path = config.path.as_deref().filter(|path| *path != Path::new("-"));
-    path.map(|path| open_file(path).map_err(|error| unusable_output(path, &error))).transpose()
-}
-
 fn unusable_output(path: &Path, error: &io::Error) -> io::Error {
     let text = format!("--audit-log {}: {error}; specify a writable file, or - for standard output", path.display());
     io::Error::new(error.kind(), text)

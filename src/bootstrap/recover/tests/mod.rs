@@ -12,7 +12,6 @@ use super::*;
 use crate::logging::capture_logs;
 use crate::persist::flusher::Flusher;
 use crate::persist::raft_types::{MemberInfo, Membership, StoredMembership, log_id};
-use crate::persist::snapshot::transfer::FORMAT;
 use crate::persist::tests::{assert_no_leftovers, receive, stream_of};
 use crate::proto::etcdserverpb as pb;
 use crate::raft::log_store::save_self_vote;
@@ -127,7 +126,7 @@ fn member() -> TestDir {
 fn snapshot_stream() -> Vec<u8> {
     let sender = Snapshots::memory_only();
     sender.save(&store_at(NEW), applied_state(NEW)).unwrap();
-    stream_of(&sender.manifest().unwrap(), FORMAT, &[]).unwrap()
+    stream_of(&sender.manifest().unwrap(), &[]).unwrap()
 }
 
 /// Sends the member a snapshot and simulates a crash at `crash_point`.

@@ -4,7 +4,7 @@
 //! nothing to batch it with. A separate gRPC call needs three header blocks, a stream and a task,
 //! which cost several times as much as the message. On the shared stream, a request and its reply
 //! are one frame each. Without it, a lone linearizable read costs about 14 % more CPU.
-//! Older peers that do not implement `Talk` get ordinary unary calls.
+//! A member that has not started Raft yet does not implement `Talk`, and gets ordinary unary calls.
 
 use std::sync::{Arc, Weak};
 
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn older_peer_falls_back_to_unary_calls() {
+    async fn peer_without_the_stream_gets_unary_calls() {
         let (client, calls) = mock_connection(false);
         assert_eq!([read_index(&client, 7).await, read_index(&client, 7).await], [Ok(7), Ok(7)]);
         assert_eq!(*calls.lock(), ["Talk", "ReadIndex", "ReadIndex"]);

@@ -3,7 +3,7 @@
 //! On a slow link, a ping or a large request can spend minutes in buffers that the sender cannot
 //! see. Before it sends bulk data, the sender therefore calls `Progress` on the same connection.
 //! The receiver responds with an empty message after each interval in which it has read more than
-//! pings. Each message extends the sender's timeouts. An earlier release rejects the call.
+//! pings. Each message extends the sender's timeouts.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -29,6 +29,7 @@ use crate::raft::transport::connection::progress::unless_stalled;
 use crate::raft::transport::connection::{Connection, ResponseStream, UnaryRequest};
 use crate::raft::transport::dial::dial_any;
 use crate::raft::transport::lineage::Lineage;
+use crate::raft::transport::release;
 use crate::raft::transport::restore_digest::Origin;
 use crate::raft::transport::tie_break::TieBreak;
 use crate::raft::{HEALTH_INTERVAL, Identity};
@@ -107,6 +108,7 @@ pub struct Peer {
     /// True if the peer rejected the last snapshot for lack of disk space.
     pub is_out_of_space: AtomicBool,
     is_disk_hung: AtomicBool,
+    is_outdated: AtomicBool,
     is_encrypted: AtomicBool,
     was_unencrypted: AtomicBool,
     /// Transfers that have broken off since the peer last caught up.
@@ -158,6 +160,7 @@ impl Peer {
             lineage: Mutex::new(None),
             is_out_of_space: AtomicBool::new(false),
             is_disk_hung: AtomicBool::new(false),
+            is_outdated: AtomicBool::new(false),
             is_encrypted: AtomicBool::new(false),
             was_unencrypted: AtomicBool::new(false),
             broken_transfers: AtomicU64::new(0),
@@ -226,8 +229,6 @@ impl Peer {
         }
         *next_verify_at = self.clock.now() + VERIFY_INTERVAL;
         let own = match response? {
-            // A version without secrets sends 0. If it has anything to send, it also has a vote.
-            peer::ConfirmResponse { is_own: None, vote, .. } => vote.map(|_| 0),
             peer::ConfirmResponse { is_own: Some(true), .. } => Some(first),
             peer::ConfirmResponse { own, .. } => Some(own).filter(|own| *own != 0),
         };
@@ -251,6 +252,7 @@ impl Peer {
     }
 
     fn record_handshake(&self, response: &peer::ConfirmResponse) {
+        self.record_release(response);
         let origin = Origin::from_wire(&response.origin);
         let has_changed = std::mem::replace(&mut *self.origin.lock(), origin) != origin;
         self.record_lineage(response.lineage.clone());
@@ -268,6 +270,25 @@ impl Peer {
                  restore every member from one file, with the same --bump-revision and --replica. The default bump \
                  depends on the tool and on the backups, and each restore prints its own"
             );
+        }
+    }
+
+    fn record_release(&self, response: &peer::ConfirmResponse) {
+        let is_outdated = release::is_outdated(response);
+        if !self.is_outdated.swap(is_outdated, Ordering::AcqRel) && is_outdated {
+            tracing::error!("{}", release::describe_outdated(&format!("{:x}", self.id)));
+        }
+    }
+
+    /// Returns true if the peer's release is too old, as of the last handshake or probe.
+    pub fn is_outdated(&self) -> bool {
+        self.is_outdated.load(Ordering::Acquire)
+    }
+
+    fn require_supported_release(&self) -> Result<(), CallError> {
+        match self.is_outdated() {
+            true => Err(CallError::NotSent(release::describe_outdated(&format!("{:x}", self.id)))),
+            false => Ok(()),
         }
     }
 
@@ -479,7 +500,10 @@ impl Peer {
         let request = peer::ConfirmRequest { envelope: self.envelope(), ..Default::default() };
         let (started, timeout) = (self.now(), self.response_timeout * 2);
         match self.call_control(timeout, &request).await {
-            Ok(response) => self.set_disk_hung(response.is_disk_hung),
+            Ok(response) => {
+                self.record_release(&response);
+                self.set_disk_hung(response.is_disk_hung);
+            }
             Err(failure) => {
                 if !self.has_responded_within(HEALTH_INTERVAL) {
                     self.stats.deactivate();
@@ -527,6 +551,10 @@ impl Peer {
         timeout: Duration,
         request: &Q,
     ) -> Result<Q::Response, CallError> {
+        // `Confirm` notices the peer's upgrade.
+        if Q::METHOD != peer::ConfirmRequest::METHOD {
+            self.require_supported_release()?;
+        }
         let response = pin!(self.usable(&self.control).unary_multiplexed(request));
         self.tracked_call(timeout, None, response).await
     }
@@ -560,6 +588,7 @@ impl Peer {
         timeout: Duration,
         request: &Q,
     ) -> Result<Q::Response, CallError> {
+        self.require_supported_release()?;
         let connection = self.usable(&self.entries);
         self.tracked_call(timeout, Some(connection), pin!(connection.unary(request))).await
     }
@@ -573,6 +602,7 @@ impl Peer {
         timeout: Duration,
         requests: impl Stream<Item = peer::AppendRequest> + Send + 'static,
     ) -> Result<ResponseStream<peer::AppendResponse>, CallError> {
+        self.require_supported_release()?;
         self.guarded_call(timeout, None, pin!(self.usable(&self.entries).streaming("Append", requests)))
             .await
             .inspect_err(|failure| self.record_failure(failure))
@@ -587,6 +617,7 @@ impl Peer {
         timeout: Duration,
         chunks: impl Stream<Item = peer::SnapshotRequest> + Send + 'static,
     ) -> Result<peer::SnapshotResponse, CallError> {
+        self.require_supported_release()?;
         let connection = self.usable(&self.files);
         let response =
             async { connection.streaming("Snapshot", chunks).await?.single().await.map_err(CallError::Unknown) };

@@ -9,7 +9,8 @@ use prost::Message;
 use tokio::io::{DuplexStream, duplex};
 
 use super::*;
-use crate::config::Url;
+use crate::config::{Config, Url};
+use crate::metrics::Metrics;
 use crate::persist::raft_types::MemberInfo;
 use crate::raft::transport::connection::encode_frame;
 use crate::raft::transport::dial::RESPONSE_TIMEOUT_MIN;
@@ -21,7 +22,7 @@ async fn serve_empty(server_io: DuplexStream, code: &'static str) {
     serve_fixed(server_io, Bytes::from_static(&[0; 5]), code).await;
 }
 
-/// Responds to every request with `message` and `code`, like an older peer without `Talk`.
+/// Responds to every request with `message` and `code`, like a member that has not started Raft.
 async fn serve_fixed(server_io: DuplexStream, message: Bytes, code: &'static str) {
     let mut connection = h2::server::handshake(server_io).await.unwrap();
     while let Some(Ok((request, respond))) = connection.accept().await {
@@ -55,6 +56,37 @@ impl Dial for MisroutedDialer {
         tokio::spawn(serve_empty(server_io, if is_first { "9" } else { "0" }));
         Box::pin(async move { Ok(Box::new(client_io) as Box<dyn Io>) })
     }
+}
+
+/// Responds to `Confirm` with the entry format that the test has stored.
+struct ReleaseDialer(Arc<AtomicUsize>);
+
+impl Dial for ReleaseDialer {
+    fn dial<'a>(&'a self, _: &'a Url) -> DialFuture<'a> {
+        let (client_io, server_io) = duplex(1 << 16);
+        let entry_format = self.0.load(Ordering::Relaxed) as u32;
+        let response = encode_frame(&peer::ConfirmResponse { entry_format, ..Default::default() });
+        tokio::spawn(serve_fixed(server_io, response, "0"));
+        Box::pin(async move { Ok(Box::new(client_io) as Box<dyn Io>) })
+    }
+}
+
+#[tokio::test]
+async fn outdated_peer_gets_no_raft_message_until_it_is_upgraded() {
+    let entry_format = Arc::new(AtomicUsize::new(2));
+    let (identity, metrics) = (Arc::new(Identity::new(1, 1)), Arc::new(Metrics::new(&Config::for_test())));
+    let (dial, timeout) = (Arc::new(ReleaseDialer(entry_format.clone())), Duration::from_secs(60));
+    let peers = Peers::new(identity, dial, None, metrics, Clock::system(), timeout);
+    let peer = peers.get_or_add(2, &MemberInfo { peer_urls: vec!["http://127.0.0.1:1".into()], becomes_voter: false });
+    while !peer.handshake().await {}
+    let error = peer.request_vote(timeout, &peer::VoteRequest::default()).await.unwrap_err();
+    assert!(error.to_string().contains("member 2 runs a release before 0.3.0"), "{error}");
+    assert!(peer.append(timeout, futures_util::stream::empty()).await.is_err());
+
+    entry_format.store(3, Ordering::Relaxed);
+    peer.control.reset();
+    while !peer.handshake().await {}
+    peer.request_vote(timeout, &peer::VoteRequest::default()).await.unwrap();
 }
 
 /// Otherwise the connection stays open for as long as the wrong member runs.
