@@ -96,7 +96,7 @@ groups:
           runbook: docs/src/run/alerts.md#kelsondamageddata
 
       - alert: KelsonCannotSave
-        expr: increase(kelson_snapshot_failures_total[1h]) + increase(kelson_checkpoint_failures_total[1h]) > 0
+        expr: increase(kelson_snapshot_failures_total[1h]) > 0
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -316,7 +316,7 @@ fn refresh_node_gauges(metrics: &Metrics, node: &Node) {
     metrics.autopilot.failure_tolerance.set(crate::autopilot::status(node).failure_tolerance as i64);
     metrics.lease.count.set(saturating_i64(store.lease_count() as u64));
     metrics.disk.wal_write_bytes.set(saturating_i64(node.storage().wal.sizes().written_bytes));
-    metrics.disk.checkpoint_failures.set(saturating_i64(node.storage().flusher.index().failures()));
+    metrics.disk.checkpoint_failures.set(node.storage().flusher.has_index_failed().into());
 }
 
 fn refresh_prefix_gauges(metrics: &Metrics, node: &Node) {

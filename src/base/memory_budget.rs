@@ -44,11 +44,8 @@ pub const WAL_QUEUE: MemoryBudget = MemoryBudget::new(16, 32 * MIB, 64 * MIB);
 pub const WAL_TAIL: MemoryBudget = MemoryBudget::new(32, MIB, 8 * MIB);
 /// Entries sent to one follower and not yet acknowledged.
 pub const IN_FLIGHT_ENTRIES: MemoryBudget = MemoryBudget::new(32, 2 * MIB, 16 * MIB);
-/// The backend's buffered writes and cached reads, and the size of one verification batch.
-pub const INDEX_BACKEND: MemoryBudget = MemoryBudget::new(16, 4 * MIB, 32 * MIB);
-/// Replaces [`INDEX_BACKEND`] when the backend has so many entries that evicting them is slow.
-#[cfg(any(feature = "full", test))]
-pub const LARGE_INDEX_BACKEND: MemoryBudget = MemoryBudget::new(32, 0, 1024 * MIB);
+/// The entries that sled reads before it is reopened, which releases them.
+pub const SLED_CACHE: MemoryBudget = MemoryBudget::new(16, 4 * MIB, 32 * MIB);
 /// The cache of blocks read from data files. See [`block_cache_bytes`].
 pub const BLOCK_CACHE: MemoryBudget = MemoryBudget::new(16, MIB, 32 * MIB);
 /// Replaces [`BLOCK_CACHE`] if more than [`SMALL_GRANT_BYTES`] are [granted](set_granted).
@@ -194,7 +191,7 @@ mod tests {
     use super::*;
 
     /// Each budget with its row label in the manual.
-    const DOCUMENTED: [(&str, MemoryBudget); 19] = [
+    const DOCUMENTED: [(&str, MemoryBudget); 18] = [
         ("Reserve (writes are rejected below it)", RESERVE),
         ("Unflushed history", HISTORY),
         ("Unread responses", UNREAD_RESPONSES),
@@ -204,8 +201,7 @@ mod tests {
         ("WAL write queue", WAL_QUEUE),
         ("WAL tail cache", WAL_TAIL),
         ("In-flight entries per follower", IN_FLIGHT_ENTRIES),
-        ("Backend cache", INDEX_BACKEND),
-        ("Backend cache with millions of entries", LARGE_INDEX_BACKEND),
+        ("sled, during a conversion", SLED_CACHE),
         ("Block cache", BLOCK_CACHE),
         ("Dictionary cache", DICTIONARIES),
         ("Each cache while memory is tight", TIGHT_CACHE),
@@ -256,7 +252,7 @@ mod tests {
             WAL_QUEUE,
             WAL_TAIL,
             IN_FLIGHT_ENTRIES,
-            INDEX_BACKEND,
+            SLED_CACHE,
             BLOCK_CACHE,
             FLUSH,
             AUDIT,

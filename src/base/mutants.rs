@@ -151,8 +151,6 @@ mutants! {
     DamagedSnapshotFatal = "damaged-snapshot-fatal",
     /// A snapshot is sent without being verified.
     SnapshotUnchecked = "snapshot-unchecked",
-    /// An unfinished index is treated as corrupt.
-    UnfinishedIsBad = "unfinished-is-bad",
     /// Entries for a lagging follower are read from disk on the thread that handles heartbeats.
     CatchUpInPlace = "catch-up-in-place",
     /// The values of unrecognized environment variables are logged.

@@ -4,7 +4,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::storage::{backend, data_dir, encryption, wal};
+use crate::storage::{data_dir, encryption, wal};
 
 /// A failure to recover, import or identify a member.
 #[derive(Debug, thiserror::Error)]
@@ -18,9 +18,6 @@ pub enum Error {
     /// The WAL cannot be used.
     #[error(transparent)]
     Log(#[from] wal::Error),
-    /// The index cannot be used.
-    #[error("index: {0}")]
-    Checkpoint(#[from] backend::Error),
     /// The stored data is inconsistent.
     #[error("{0}")]
     Recovery(String),

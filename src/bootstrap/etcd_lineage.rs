@@ -11,11 +11,11 @@ use crate::persist::applied_state::AppliedState;
 use crate::persist::raft_types::StoredMembership;
 use crate::persist::snapshot::{Snapshots, bbolt};
 use crate::persist::upgrade;
-use crate::storage::backend::RevisionKey;
 use crate::storage::data_dir::{DataDir, Error, EtcdFiles};
 use crate::storage::etcd_snapshot::{Bucket, SnapshotReader};
 use crate::storage::etcd_wal::Tail;
 use crate::storage::fs::encrypted;
+use crate::storage::revision_key::RevisionKey;
 
 /// A restore skips terms, so a restored member's term is above this value. See
 /// `raft::guards::divergence`.

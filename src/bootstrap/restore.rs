@@ -28,11 +28,11 @@ use crate::raft::guards::divergence::restore_term_gap;
 use crate::raft::log_store;
 use crate::state::meta::{AuthMeta, FORMAT, LeaseMeta, Meta, REVISION_MAX, UserMeta};
 use crate::state::{Revision, Store};
-use crate::storage::backend::RevisionKey;
 use crate::storage::data_dir::{self, DataDir, RestoreClaim};
 use crate::storage::data_file::DataFiles;
 use crate::storage::etcd_snapshot::{self, Bucket, SnapshotReader};
 use crate::storage::fs::{Disk, Lock, RealDisk, encrypted};
+use crate::storage::revision_key::RevisionKey;
 use crate::storage::wal::{self, INDEX_MAX, Wal, WalOptions};
 
 /// The snapshot file to restore and the options for reading it.

@@ -19,9 +19,6 @@ pub enum Error {
     /// The WAL cannot be used.
     #[error(transparent)]
     Log(#[from] crate::storage::wal::Error),
-    /// The index cannot be used.
-    #[error("index: {0}")]
-    Checkpoint(#[from] crate::storage::backend::Error),
     /// The stored data is inconsistent.
     #[error("{0}")]
     Recovery(String),
@@ -81,7 +78,6 @@ impl From<bootstrap::Error> for Error {
             bootstrap::Error::Io(error) => Self::Io(error),
             bootstrap::Error::DataDir(error) => Self::DataDir(error),
             bootstrap::Error::Log(error) => Self::Log(error),
-            bootstrap::Error::Checkpoint(error) => Self::Checkpoint(error),
             bootstrap::Error::Recovery(reason) => Self::Recovery(reason),
             bootstrap::Error::StateLost { index, reason } => Self::StateLost { index, reason },
             bootstrap::Error::Migration { dir, reason } => Self::Migration { dir, reason },

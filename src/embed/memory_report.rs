@@ -32,7 +32,6 @@ pub fn register(
             ("history", history_bytes),
             ("leases", lease_bytes),
             ("log", wal.cache_bytes + wal.offset_table_bytes),
-            ("checkpoint", node.storage().flusher.index().memory_bytes()),
             ("watchers", hub.watchers() as u64 * WATCHER_BYTES + hub.change_index_bytes() as u64),
             ("connections", clients.in_use() as u64 * CONNECTION_BYTES),
             ("requests", request_budget.bytes() as u64),

@@ -128,7 +128,6 @@ impl DiskMonitor {
         let is_tight = disk_space.should_drop_caches() || disk_space.is_low();
         if is_tight && !self.has_dropped_caches {
             wal.trim_spares();
-            flusher.index().wake();
         }
         self.has_dropped_caches = is_tight;
         self.since_eviction += POLL_INTERVAL;

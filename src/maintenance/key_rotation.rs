@@ -6,7 +6,8 @@
 //!
 //! 1. Garbage collection rewrites the data files, and a new manifest replaces the old one.
 //! 2. The WAL starts a segment with the new key and is purged up to it.
-//! 3. An empty index replaces the old one and is rebuilt from the data files.
+//!
+//! A serving member has no on-disk index, so that needs no rewrite.
 //!
 //! A crash during rotation therefore needs no special recovery, and the next start resumes the
 //! work. Old keys are durably deleted once no file needs them.
@@ -52,12 +53,11 @@ pub(super) struct KeyRotation {
 struct StaleData {
     wal_bytes: u64,
     snapshot_bytes: u64,
-    index_bytes: u64,
 }
 
 impl StaleData {
     fn bytes(&self) -> u64 {
-        self.wal_bytes + self.snapshot_bytes + self.index_bytes
+        self.wal_bytes + self.snapshot_bytes
     }
 }
 
@@ -146,7 +146,7 @@ impl KeyRotation {
             }
         };
         let (stale, wants_snapshot) = self.replace_stale_data(key, snapshot, snapshot_index);
-        let StaleData { wal_bytes, snapshot_bytes, index_bytes } = stale;
+        let StaleData { wal_bytes, snapshot_bytes } = stale;
         let is_done = stale.bytes() == 0;
         self.storage
             .state
@@ -172,14 +172,7 @@ impl KeyRotation {
         self.in_progress |= stale.bytes() > 0 || cipher.has_other_keys(key);
         let name = if key == 0 { "none".to_owned() } else { format!("{key:016x}") };
         if stale.bytes() > 0 {
-            tracing::info!(
-                key = name,
-                key_id,
-                wal_bytes,
-                snapshot_bytes,
-                index_bytes,
-                "encryption: key rotation in progress"
-            );
+            tracing::info!(key = name, key_id, wal_bytes, snapshot_bytes, "encryption: key rotation in progress");
         }
         if !is_done {
             return wants_snapshot;
@@ -211,9 +204,6 @@ impl KeyRotation {
             }));
         }
         let is_wal_uncovered = wal.last_index > snapshot_index && wal.last_index <= self.storage.state.applied_index();
-        // The index's memory stands in for its size. It is small, and must only not count as 0.
-        let index = self.storage.flusher.index();
-        let index_bytes = if index.uses_key(key) { 0 } else { index.memory_bytes().max(1) };
-        (StaleData { wal_bytes: wal.bytes, snapshot_bytes, index_bytes }, is_wal_uncovered)
+        (StaleData { wal_bytes: wal.bytes, snapshot_bytes }, is_wal_uncovered)
     }
 }

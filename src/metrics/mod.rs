@@ -635,7 +635,7 @@ impl Disk {
                 "Bytes on disk that are unencrypted or encrypted with an old key, and have yet to be rewritten.",
             ),
             checkpoint_failures: registrar
-                .gauge("kelson_checkpoint_failures_total", "Failed attempts to update the on-disk index."),
+                .gauge("kelson_checkpoint_failures_total", "1 if the start could not read the on-disk index."),
             free_bytes: registrar.gauge_vec(
                 "kelson_disk_free_bytes",
                 "Free space for the data directory or the WAL, whichever has less. Absent for a member in memory.",

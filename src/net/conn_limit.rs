@@ -27,7 +27,7 @@ use crate::storage::wal::SEGMENT_BYTES;
 pub const CONNECTION_BYTES: u64 = 23 << 10;
 
 /// Descriptors reserved for files other than the WAL and the data files: about 30 for manifests,
-/// transfers and backups, plus 85 per sled index. Two indexes are open during a rebuild.
+/// transfers and backups, plus 85 for sled at a stop, and a margin.
 const RESERVED_FILES: usize = 200;
 /// Descriptors of one tokio runtime, and the number of runtimes besides the I/O threads.
 const FILES_PER_RUNTIME: usize = 4;

@@ -66,7 +66,7 @@ impl Storage {
 
     /// Returns the current disk problems that do not stop this member from serving.
     pub fn warnings(&self) -> Vec<String> {
-        [self.flusher.last_error(), self.flusher.index().last_error()].into_iter().flatten().collect()
+        self.flusher.last_error().into_iter().collect()
     }
 
     /// Returns true if this member encrypts the data that it writes to disk.

@@ -21,7 +21,7 @@ const BLOCK_BYTES: u64 = 512;
 /// A member's disk usage by component.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Usage {
-    /// The data files and the index, including garbage and quarantined data.
+    /// The data files and the index, including garbage.
     pub state_bytes: u64,
     /// The manifest, and temporary files next to it.
     pub snapshot_bytes: u64,

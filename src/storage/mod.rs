@@ -1,10 +1,8 @@
-//! On-disk storage: the WAL, the backend, data files, the data directory, encryption at rest and
+//! On-disk storage: the WAL, data files, sled, the data directory, encryption at rest and
 //! etcd's file formats.
 //!
 //! This layer is independent of clients and of the Raft protocol. Its main users are `persist`,
 //! `raft` and `bootstrap`.
-
-pub mod backend;
 
 pub mod ballast;
 pub mod data_dir;
@@ -15,6 +13,9 @@ pub mod encryption;
 pub mod etcd_snapshot;
 pub mod etcd_wal;
 pub mod fs;
+pub mod revision_key;
+#[cfg_attr(not(feature = "full"), path = "sled/absent.rs")]
+pub mod sled;
 pub mod temp_dir;
 pub mod transfer_pace;
 pub mod wal;

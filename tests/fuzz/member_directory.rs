@@ -88,7 +88,7 @@ impl Target for MemberDirectory {
     const ITERATIONS: u64 = 12;
     /// kelson catches panics while opening sled.
     const MAY_PANIC: &'static [&'static str] =
-        &["sled-1.0.0", "/backend/sled/", "marble", "concurrent-map", "cache-advisor"];
+        &["sled-1.0.0", "/storage/sled/", "marble", "concurrent-map", "cache-advisor"];
 
     fn seeds(&mut self) -> Vec<Vec<u8>> {
         vec![vec![0, 0, 0, 2, 7, 1], vec![1, 9, 0, 8, 0, 3], vec![2, 5, 5, 3, 7, 255]]

@@ -41,11 +41,10 @@ fn foreign_imports_in_state(sources: &[Source]) -> Vec<String> {
     findings
 }
 
-/// Other code depends on the `Backend` trait, so replacing sled changes only `open.rs`.
-fn sled_outside_backend(sources: &[Source]) -> Vec<String> {
-    let allowed = ["src/storage/backend/sled", "src/storage/backend/open.rs"];
-    let others = sources.iter().filter(|source| !allowed.iter().any(|path| source.is_in(path)));
-    others.flat_map(|source| source.forbid(&["Sled", "sled::"], "belongs in storage::backend::open")).collect()
+/// sled can panic or hang, so every call must pass the guards in that module.
+fn sled_outside_its_module(sources: &[Source]) -> Vec<String> {
+    let others = sources.iter().filter(|source| !source.is_in("src/storage/sled"));
+    others.flat_map(|source| source.forbid(&["sled::Db", "sled::Config"], "belongs in storage::sled")).collect()
 }
 
 fn consensus_outside_raft(sources: &[Source]) -> Vec<String> {
@@ -91,8 +90,8 @@ fn state_machine_does_io_only_through_data_files() {
 }
 
 #[test]
-fn only_the_backend_names_sled() {
-    expect_none(&sled_outside_backend(&load(SRC)));
+fn only_one_module_opens_sled() {
+    expect_none(&sled_outside_its_module(&load(SRC)));
 }
 
 #[test]
@@ -125,8 +124,8 @@ fn detects_rand_only_as_a_crate() {
 
 #[test]
 fn detects_sled() {
-    let sources = ["src/a.rs", "src/storage/backend/sled/a.rs"].map(|path| Source::new(path, "use sled::Db;"));
-    assert_eq!(locations(&sled_outside_backend(&sources)), ["src/a.rs:1"]);
+    let sources = ["src/a.rs", "src/storage/sled/a.rs"].map(|path| Source::new(path, "use sled::Db;"));
+    assert_eq!(locations(&sled_outside_its_module(&sources)), ["src/a.rs:1"]);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use kelson::proto::etcdserverpb as pb;
 
 use crate::clients::Clients;
 use crate::determinism::{self, EPOCH_SECONDS};
-use crate::disk::{SharedBackend, TracedDisk};
+use crate::disk::TracedDisk;
 use crate::member::{self, MemberIdentity, NOT_STARTED, Slot, World};
 use crate::monitor::Monitor;
 use crate::network::{Connections, host};
@@ -49,7 +49,7 @@ pub struct Cluster {
     /// IDs of members that have had a disk. A member that has lost its disk is never restarted.
     used: BTreeSet<u64>,
     /// The disks that [`Cluster::detach`] took from their slots.
-    detached: Vec<(usize, TracedDisk, SharedBackend, Option<MemberIdentity>)>,
+    detached: Vec<(usize, TracedDisk, Option<MemberIdentity>)>,
     cluster_id: u64,
 }
 
@@ -263,7 +263,6 @@ impl Cluster {
         self.end(slot);
         self.world.connections.set_port_closed(slot, false);
         self.slots[slot].disk.lock().inner.crash(keep, seed);
-        self.slots[slot].backend.lock().crash();
         self.set_faults(slot, kelson::internal::storage::fs::Faults::default());
         for &other in others.iter().filter(|&&other| !self.is_held(slot, other)) {
             self.sim.repair(host(slot), host(other));
@@ -292,7 +291,6 @@ impl Cluster {
         self.end(slot);
         *self.slots[slot].assigned_member.lock() = None;
         *self.slots[slot].disk.lock() = TracedDisk::new(slot as u32, self.world.monitor.trace.clone());
-        *self.slots[slot].backend.lock() = SharedBackend::default();
         self.set_faults(slot, kelson::internal::storage::fs::Faults::default());
         self.world.clients.reset_slot(slot);
     }
@@ -306,8 +304,8 @@ impl Cluster {
     /// Like [`Cluster::wipe`], but keeps the disk for [`Cluster::reattach`].
     pub fn detach(&mut self, slot: usize) {
         self.end(slot);
-        let Slot { disk, backend, assigned_member, .. } = &*self.slots[slot];
-        self.detached.push((slot, disk.lock().clone(), backend.lock().clone(), assigned_member.lock().clone()));
+        let Slot { disk, assigned_member, .. } = &*self.slots[slot];
+        self.detached.push((slot, disk.lock().clone(), assigned_member.lock().clone()));
         self.wipe(slot);
     }
 
@@ -318,10 +316,9 @@ impl Cluster {
 
     /// Restarts the members whose disks were detached, on those disks.
     pub fn reattach(&mut self) {
-        for (slot, disk, backend, assigned_member) in std::mem::take(&mut self.detached) {
+        for (slot, disk, assigned_member) in std::mem::take(&mut self.detached) {
             self.end(slot);
             *self.slots[slot].disk.lock() = disk;
-            *self.slots[slot].backend.lock() = backend;
             *self.slots[slot].assigned_member.lock() = assigned_member;
             self.set_faults(slot, kelson::internal::storage::fs::Faults::default());
             self.start(slot);

@@ -1,15 +1,11 @@
-//! A simulated member's storage: kelson's in-memory disk with tracing, and an in-memory backend for
-//! the index.
+//! A simulated member's storage: kelson's in-memory disk with tracing.
 
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use kelson::internal::storage::backend::memory::MemoryBackend;
-use kelson::internal::storage::backend::{Backend, Error, Visitor, WriteBatch};
 use kelson::internal::storage::fs::{Disk, File, Kind, Lock, OpenMode, SimDisk};
-use parking_lot::Mutex;
 
 use crate::trace::Trace;
 
@@ -208,46 +204,6 @@ impl File for TracedFile {
 
     fn len(&self) -> io::Result<u64> {
         self.inner.len()
-    }
-}
-
-/// An in-memory backend that outlives the member's process. Clones share their data. It replaces
-/// sled, which uses its own threads and files and cannot be simulated, and it implements the same
-/// contract.
-#[derive(Clone, Default)]
-pub struct SharedBackend(Arc<Mutex<MemoryBackend>>);
-
-impl SharedBackend {
-    /// Deletes all data.
-    pub fn clear(&self) {
-        *self.0.lock() = MemoryBackend::default();
-    }
-
-    /// Discards unflushed writes.
-    pub fn crash(&self) {
-        self.0.lock().crash();
-    }
-}
-
-impl Backend for SharedBackend {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
-        self.0.lock().get(key)
-    }
-
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<(), Error> {
-        self.0.lock().scan(from, to, visit)
-    }
-
-    fn write(&mut self, batch: &WriteBatch) -> Result<(), Error> {
-        self.0.lock().write(batch)
-    }
-
-    fn flush(&mut self) -> Result<(), Error> {
-        self.0.lock().flush()
-    }
-
-    fn size_on_disk(&self) -> Result<u64, Error> {
-        self.0.lock().size_on_disk()
     }
 }
 

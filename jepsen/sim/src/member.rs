@@ -21,7 +21,7 @@ use kelson::internal::storage::wal::WalOptions;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::disk::{SharedBackend, TracedDisk};
+use crate::disk::TracedDisk;
 use crate::duplicator::Duplicator;
 use crate::fast_elections::FastElections;
 use crate::monitor::{Monitor, RaftObserver};
@@ -72,8 +72,6 @@ pub struct Slot {
     pub number: usize,
     /// The machine's disk.
     pub disk: Mutex<TracedDisk>,
-    /// The backend that stores the index.
-    pub backend: Mutex<SharedBackend>,
     /// The machine's clock.
     pub clock: Clock,
     /// The member assigned to this slot.
@@ -107,7 +105,6 @@ impl Slot {
         Arc::new(Self {
             number,
             disk: Mutex::new(TracedDisk::new(number as u32, monitor.trace.clone())),
-            backend: Mutex::default(),
             clock: Clock::simulated(),
             assigned_member: Mutex::new(None),
             live: Mutex::new(None),
@@ -242,12 +239,7 @@ impl Environment for SlotEnvironment<'_> {
         }
     }
 
-    fn backend(&self) -> SharedBackend {
-        self.slot.backend.lock().clone()
-    }
-
     fn on_empty(&self) {
-        *self.slot.backend.lock() = SharedBackend::default();
         self.world.clients.reset_slot(self.slot.number);
         if self.world.plan.self_heals {
             *self.slot.assigned_member.lock() = Some(MemberIdentity::default());

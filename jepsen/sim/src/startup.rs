@@ -28,7 +28,6 @@ use kelson::internal::watch::{self, Hub};
 use kelson::internal::{autopilot, maintenance};
 use kelson::proto::etcdserverpb as pb;
 
-use crate::disk::SharedBackend;
 use crate::network::serve_applicant;
 use crate::writer_thread::WriterThread;
 
@@ -38,8 +37,6 @@ pub const DATA_DIR: &str = "/data";
 pub const SEGMENT_BYTES: u64 = 32 << 10;
 /// Interval between watch progress notifications.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(700);
-/// One start in this many finds its index deleted.
-const INDEX_LOST_ONE_IN: u64 = 3;
 /// A delay that outlasts every run.
 const NEVER: Duration = Duration::from_secs(86_400);
 
@@ -49,11 +46,8 @@ pub trait Environment {
     fn random(&self) -> u64;
     /// Returns the options of the WAL, which include the machine's clock.
     fn wal_options(&self) -> WalOptions;
-    /// Returns the index backend of the data directory that is about to be opened.
-    fn backend(&self) -> SharedBackend;
-    /// Called if the data directory holds no member. Must reset the backend, which is not on the
-    /// disk, so that a quarantine does not move it.
-    fn on_empty(&self);
+    /// Called if the data directory holds no member.
+    fn on_empty(&self) {}
     /// Called once the member has its files open.
     fn on_recovered(&self) {}
     /// Returns the IDs that the harness has assigned to an added member, if any.
@@ -181,11 +175,7 @@ impl Startup<'_> {
     fn recover(&self, options: WalOptions) -> Result<MemberStorage, Error> {
         let (dir, wal_dir) = (Path::new(DATA_DIR), self.config.wal_dir.as_deref());
         cluster_guards::reject_rolled_back(&*self.disk, dir)?;
-        let backend = self.environment.backend();
-        if self.environment.random().is_multiple_of(INDEX_LOST_ONE_IN) {
-            backend.clear();
-        }
-        recover::open_simulated(&self.disk, dir, wal_dir, options, move || Box::new(backend.clone()))
+        recover::open_simulated(&self.disk, dir, wal_dir, options)
     }
 
     /// Returns once the member can start over, or with `error` if a new ID does not repair that.

@@ -16,7 +16,6 @@ pub mod process;
 pub mod search_list;
 #[cfg(all(test, debug_assertions, target_os = "linux"))]
 mod tests;
-pub mod thread;
 
 use std::path::Path;
 use std::sync::LazyLock;

@@ -49,14 +49,6 @@ pub fn open_descriptors() -> Option<usize> {
     Some(entries.count().saturating_sub(1))
 }
 
-/// Returns the bytes that this process has read, or 0 if unavailable. Disk reads may be counted
-/// twice, because only `read_bytes` includes mapped files.
-pub fn bytes_read() -> u64 {
-    let counts = read_kernel_file("/proc/self/io").unwrap_or_default();
-    let count = |name: &str| counts.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok());
-    count("rchar:").unwrap_or(0) + count("read_bytes:").unwrap_or(0)
-}
-
 /// Returns the IP bytes received and sent in this network namespace. The fallback returns `None`.
 pub fn network_bytes() -> Option<(u64, u64)> {
     parse_netstat(&read_kernel_file("/proc/self/net/netstat")?)

@@ -35,9 +35,8 @@ fn variable_selects_the_implementation() {
         net::abstract_address(b"name").is_ok(),
         net::path_address(Path::new(&"a".repeat(104))).is_ok(),
         net::is_closed_by_peer(socket.as_fd()),
-        thread::id().is_some(),
     ];
-    assert_eq!(available, [expects_linux(); 7]);
+    assert_eq!(available, [expects_linux(); 6]);
 }
 
 #[test]

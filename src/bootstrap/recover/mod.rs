@@ -27,12 +27,11 @@ use crate::bootstrap::Error;
 use crate::config::{Config, DiskReserve};
 use crate::metrics::Metrics;
 use crate::persist::applied_state::{AppliedState, LoadedState};
-use crate::persist::index::{self, Index};
+use crate::persist::index::Index;
 use crate::persist::manifest::Manifest;
 use crate::persist::snapshot::Snapshots;
 use crate::persist::upgrade::{self, OldState};
 use crate::state::Store;
-use crate::storage::backend::open;
 use crate::storage::data_dir::DataDir;
 use crate::storage::data_file::{self, DataFiles, EntryBlocks, is_data_loss};
 use crate::storage::disk_space::DiskSpace;
@@ -42,11 +41,6 @@ use crate::storage::wal::{self, Wal, WalOptions, WalState};
 
 pub use self::survey::{Base, Purpose, Survey, SurveyOptions, VERIFIED_BYTES_MAX, survey, watermark_path};
 
-/// Size of sled's read cache, in key and value bytes. Short entries use four times as
-/// much memory. The cache is small because few entries are read twice.
-const BACKEND_CACHE_BYTES: usize = 4 << 20;
-/// Time allowed to open, load and verify the index. On timeout it is rebuilt.
-const BACKEND_OPEN_TIMEOUT: Duration = Duration::from_secs(300);
 /// A WAL fsync that takes longer than this logs a warning, as in etcd.
 const SLOW_FSYNC: Duration = Duration::from_secs(1);
 
@@ -62,8 +56,8 @@ pub struct MemberStorage {
     pub store: Arc<Store>,
     /// The Raft log position and membership of `store`.
     pub applied_state: AppliedState,
-    /// The index, not yet running.
-    pub index: Index,
+    /// The on-disk index, if this member writes one when it stops.
+    pub index: Option<Index>,
     /// The manifest and its data files.
     pub snapshots: Snapshots,
     /// Tracks free space on the file systems that hold the member's files.
@@ -152,7 +146,7 @@ fn open_memory(
         None => (Snapshots::memory_only(), None),
     };
     let LoadedState { store, applied_state } = loaded.unwrap_or_default();
-    let (store, index) = (Arc::new(store), Index::default());
+    let (store, index) = (Arc::new(store), None);
     let disk_space = Arc::new(DiskSpace::new(Arc::new(SimDisk::new()), Vec::new(), config.disk_reserve));
     Ok(MemberStorage { data_dir: None, wal, recovered, store, applied_state, index, snapshots, disk_space })
 }
@@ -174,24 +168,14 @@ fn open_dir(
     let options =
         SurveyOptions { purpose, temp_dir: &data_dir.state_dir(), compresses_encrypted: config.compresses_encrypted };
     let survey = survey(&data_dir, wal_options, options)?;
-    let index = backend_options(&data_dir, data_dir.index_dir());
+    let mut index = Index::new(&data_dir);
     // sled runs another program and can leak threads, which a host program must be spared.
-    let opened = if member_scope::is_embedded() || !cfg!(feature = "full") {
-        let opened = commit(survey, &mut data_dir, EntryBlocks::new(), config.disk_reserve)?;
-        // An unused index would keep deleted keys and old encryption keys on the disk.
-        open::discard(&index)?;
-        opened
-    } else {
-        let exists = index.dir.exists();
-        let load = |blocks| commit(survey, &mut data_dir, blocks, config.disk_reserve);
-        let (open, opened) = if exists { index::open_while(&index, load)? } else { (None, load(EntryBlocks::new())) };
-        MemberStorage { index: Index::new(Box::new(move || open::reopen(&index, true)), open, exists), ..opened? }
-    };
-    let index = backend_options(&data_dir, data_dir.index_dir());
-    let opened = MemberStorage { index: opened.index.with_discard(move || open::discard(&index)), ..opened };
+    let has_index = !member_scope::is_embedded() && cfg!(feature = "full");
+    let entries = if has_index { index.take()? } else { index.delete().map(|()| EntryBlocks::new())? };
+    let opened = commit(survey, &mut data_dir, entries, config.disk_reserve)?;
     let dirs = vec![data_dir.state_dir(), data_dir.wal_dir().to_owned()];
     let disk_space = Arc::new(DiskSpace::new(Arc::new(RealDisk), dirs, config.disk_reserve));
-    Ok(MemberStorage { data_dir: Some(data_dir), disk_space, ..opened })
+    Ok(MemberStorage { data_dir: Some(data_dir), index: has_index.then_some(index), disk_space, ..opened })
 }
 
 /// Logs the key for new data. Key rotation reports on the existing files.
@@ -249,7 +233,7 @@ fn commit(
         "loaded state; replaying the WAL"
     );
     let disk_space = Arc::new(DiskSpace::new(data_dir.disk().clone(), vec![data_dir.state_dir()], reserve));
-    let (store, index) = (Arc::new(store), Index::default());
+    let (store, index) = (Arc::new(store), None);
     Ok(MemberStorage { data_dir: None, wal, recovered, store, applied_state, index, snapshots, disk_space })
 }
 
@@ -296,8 +280,7 @@ pub fn open_for_tool(config: &Config, data_dir: &mut DataDir) -> Result<MemberSt
     )
 }
 
-/// Like [`open()`], for a simulated member. The WAL and the data files are on `disk`, and `backend`
-/// returns an index backend that outlives the member.
+/// Like [`open()`], for a simulated member. The WAL and the data files are on `disk`.
 ///
 /// # Errors
 /// See [`open()`].
@@ -307,7 +290,6 @@ pub fn open_simulated(
     dir: &Path,
     wal_dir: Option<&Path>,
     options: WalOptions,
-    mut backend: impl FnMut() -> Box<dyn crate::storage::backend::Backend> + Send + 'static,
 ) -> Result<MemberStorage, Error> {
     let mut data_dir = DataDir::open(disk.clone(), dir, wal_dir)?;
     let survey = survey(
@@ -315,22 +297,6 @@ pub fn open_simulated(
         options,
         SurveyOptions { purpose: Purpose::Rejoin, temp_dir: dir, compresses_encrypted: false },
     )?;
-    let opened = commit(
-        survey,
-        &mut data_dir,
-        EntryBlocks::from_stream(index::read(&*backend())?.into_iter()),
-        DiskReserve::Usual,
-    )?;
-    let index = Index::new(Box::new(move || Ok(backend())), None, true);
-    Ok(MemberStorage { data_dir: Some(data_dir), index, ..opened })
-}
-
-/// Returns the options for opening a member's sled database at `path`.
-pub fn backend_options(dir: &DataDir, path: PathBuf) -> open::Options {
-    open::Options {
-        dir: path,
-        cipher: dir.cipher().cloned(),
-        cache_bytes: BACKEND_CACHE_BYTES,
-        open_timeout: BACKEND_OPEN_TIMEOUT,
-    }
+    let opened = commit(survey, &mut data_dir, EntryBlocks::new(), DiskReserve::Usual)?;
+    Ok(MemberStorage { data_dir: Some(data_dir), ..opened })
 }

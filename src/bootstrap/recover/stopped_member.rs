@@ -123,10 +123,7 @@ impl StoppedMember {
             visit(name, OldState::from_snapshot(dir, &path).and_then(|old| self.load_old(&old)));
         }
         if dir.checkpoint_dir().exists() {
-            let checkpoint = Checkpoint {
-                options: super::backend_options(dir, dir.checkpoint_dir()),
-                temp_dir: self.files.path().to_owned(),
-            };
+            let checkpoint = Checkpoint::new(dir, self.files.path());
             if let Some(old) = OldState::from_checkpoint(checkpoint).transpose() {
                 visit("checkpoint".to_owned(), old.and_then(|old| self.load_old(&old)));
             }

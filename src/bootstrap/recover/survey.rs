@@ -13,14 +13,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::backend_options;
 use super::span::Span;
 use crate::bootstrap::Error;
 use crate::persist::applied_state::AppliedState;
 use crate::persist::manifest::{Copies, Manifest};
 use crate::persist::snapshot::Snapshots;
 use crate::persist::upgrade::{self, Checkpoint, OldState};
-use crate::storage::backend::open;
 use crate::storage::data_dir::DataDir;
 use crate::storage::data_file::is_data_loss;
 use crate::storage::wal::{Repair, Wal, WalOptions, WalState};
@@ -144,17 +142,12 @@ impl Search<'_> {
         if !dir.disk().exists(&dir.checkpoint_dir())? {
             return Ok(found);
         }
-        let checkpoint = Checkpoint {
-            options: backend_options(dir, dir.checkpoint_dir()),
-            temp_dir: self.options.temp_dir.to_owned(),
-        };
+        let checkpoint = Checkpoint::new(dir, self.options.temp_dir);
         let index = found.as_ref().map_or(0, |old| old.applied_state.index());
         let is_complete = index >= self.needed && self.span.wal.verify_from(index).is_ok();
         let is_redundant = |applied: u64| is_complete && applied <= self.span.last.max(index);
         // The hint is not synced, so it does not decide about the last copy of a cluster's data.
-        if self.options.purpose != Purpose::LastCopy
-            && open::applied_hint(&checkpoint.options).is_some_and(is_redundant)
-        {
+        if self.options.purpose != Purpose::LastCopy && checkpoint.applied_hint().is_some_and(is_redundant) {
             return Ok(found);
         }
         match OldState::from_checkpoint(checkpoint) {

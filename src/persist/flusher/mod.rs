@@ -39,7 +39,8 @@ pub struct Flusher(Arc<Shared>);
 
 struct Shared {
     snapshots: Snapshots,
-    index: Index,
+    /// Written by [`Flusher::close`].
+    index: Option<Index>,
     pauses: Option<CompactionPauses>,
     pending_io: PendingIo,
     // Held only briefly.
@@ -77,7 +78,7 @@ struct Requests {
 
 impl Flusher {
     /// Creates the flusher of `snapshots`. `pauses` are the pauses between compaction batches.
-    pub fn new(snapshots: Snapshots, index: Index, pauses: Option<CompactionPauses>) -> Self {
+    pub fn new(snapshots: Snapshots, index: Option<Index>, pauses: Option<CompactionPauses>) -> Self {
         Self(Arc::new(Shared {
             snapshots,
             index,
@@ -91,20 +92,19 @@ impl Flusher {
         }))
     }
 
-    /// Starts the thread, and that of the index.
+    /// Starts the thread.
     ///
     /// # Errors
     /// Fails if a thread cannot be spawned.
     pub fn start(&self, live: Arc<LiveState>, disk_space: Arc<DiskSpace>) -> io::Result<()> {
-        self.0.index.start(self.0.snapshots.clone(), disk_space.clone())?;
         let worker = worker::Worker::new(Context { shared: self.0.clone(), live, disk_space });
         *self.0.thread.lock() = Some(WorkerLoop::start("flusher", worker.run())?);
         Ok(())
     }
 
-    /// Returns the index, which follows the flusher's manifests.
-    pub fn index(&self) -> &Index {
-        &self.0.index
+    /// Returns true if the start has found an on-disk index that it could not read.
+    pub fn has_index_failed(&self) -> bool {
+        self.0.index.as_ref().is_some_and(Index::has_failed)
     }
 
     /// Returns the disk operations of the thread.
@@ -181,22 +181,20 @@ impl Flusher {
         self.0.thread.lock().as_ref().is_some_and(WorkerLoop::is_finished)
     }
 
-    /// Stops both threads without a final commit. Does nothing if already closed. Blocks.
+    /// Stops the thread without a final commit. Does nothing if already closed. Blocks.
     pub fn abandon(&self) {
         if self.signal_close(false).is_some_and(|thread| !thread.join()) {
             tracing::warn!("the flusher panicked");
         }
-        self.0.index.abandon();
     }
 
-    /// Commits a final manifest, so that the next start replays nothing, and stops both threads.
+    /// Commits a final manifest, so that the next start replays nothing, writes the index, and stops the thread.
     pub async fn close(&self) {
         if let Some(thread) = self.signal_close(true)
             && !thread.join_async().await
         {
             tracing::warn!("the flusher could not be joined");
         }
-        self.0.index.close().await;
     }
 
     fn signal_close(&self, commits: bool) -> Option<WorkerLoop> {

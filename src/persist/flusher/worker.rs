@@ -66,6 +66,9 @@ impl Worker {
                     let result = self.save_at_exit();
                     self.report(Operation::Flush, &result);
                     respond(commits, &result);
+                    if let Err(error) = self.save_index() {
+                        tracing::warn!(%error, "cannot write the index; the next start reads the data files instead");
+                    }
                 }
                 return;
             }
@@ -89,6 +92,13 @@ impl Worker {
                 trim_allocator();
             }
         }
+    }
+
+    fn save_index(&self) -> io::Result<()> {
+        let Context { shared, disk_space, .. } = &self.context;
+        let Some((index, manifest)) = shared.index.as_ref().zip(shared.snapshots.manifest()) else { return Ok(()) };
+        let _guard = shared.snapshots.dir().enter()?;
+        index.save(&manifest, disk_space)
     }
 
     /// Runs one round, and returns the time until the next.

@@ -15,12 +15,12 @@ use crate::proto::Version;
 use crate::proto::{Record, leasepb};
 
 use crate::state::{Export, Exportable, Meta, Revision, Store, View};
-use crate::storage::backend::RevisionKey;
 use crate::storage::data_file::{DataFiles, Writer, invalid};
 use crate::storage::etcd_snapshot::{
     self, Bucket, ConfState, FileSummary, Layout, SnapshotReader, SnapshotWriter, WriteOptions,
 };
 use crate::storage::fs::{Disk, File};
+use crate::storage::revision_key::RevisionKey;
 
 /// Keys in the kelson bucket.
 const APPLIED_STATE_KEY: &[u8] = b"mark";

@@ -10,9 +10,9 @@ use crate::persist::applied_state::AppliedState;
 use crate::proto::Fields;
 use crate::proto::{Record, Revision};
 use crate::state::meta::Meta;
-use crate::storage::backend::RevisionKey;
 use crate::storage::data_file::Writer;
 use crate::storage::etcd_snapshot::{Bucket, Error, LiveKeySummary, LiveKeys, SnapshotReader};
+use crate::storage::revision_key::RevisionKey;
 
 /// The passes over the records: validate and write.
 const PASSES: u64 = 2;

@@ -1,8 +1,6 @@
-//! Tests of the flusher's thread, and of the index that follows it.
+//! Tests of the flusher's thread.
 
 use std::time::Duration;
-
-use parking_lot::Mutex;
 
 use super::*;
 use crate::base::clock::Clock;
@@ -10,52 +8,17 @@ use crate::config::{CompactionPauses, Config, DiskReserve};
 use crate::metrics::Metrics;
 use crate::persist::LiveState;
 use crate::persist::flusher::Flusher;
-use crate::persist::index::{self, Index};
 use crate::persist::manifest::Copies;
-use crate::storage::backend::memory::MemoryBackend;
-use crate::storage::backend::{Backend, Error, Visitor, WriteBatch};
-use crate::storage::data_file::EntryBlocks;
 use crate::storage::disk_space::DiskSpace;
 
-/// A backend that outlives its member.
-#[derive(Clone, Default)]
-pub(super) struct SharedBackend(Arc<Mutex<MemoryBackend>>);
-
-impl Backend for SharedBackend {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
-        self.0.lock().get(key)
-    }
-
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<(), Error> {
-        self.0.lock().scan(from, to, visit)
-    }
-
-    fn write(&mut self, batch: &WriteBatch) -> Result<(), Error> {
-        self.0.lock().write(batch)
-    }
-
-    fn flush(&mut self) -> Result<(), Error> {
-        self.0.lock().flush()
-    }
-
-    fn size_on_disk(&self) -> Result<u64, Error> {
-        Ok(0)
-    }
-}
-
 pub(super) fn start(snapshots: &Snapshots, store: Store) -> (Flusher, Arc<LiveState>) {
-    start_with(snapshots, store, Index::default(), None)
+    start_with(snapshots, store, None)
 }
 
-fn start_with(
-    snapshots: &Snapshots,
-    store: Store,
-    index: Index,
-    pauses: Option<CompactionPauses>,
-) -> (Flusher, Arc<LiveState>) {
+fn start_with(snapshots: &Snapshots, store: Store, pauses: Option<CompactionPauses>) -> (Flusher, Arc<LiveState>) {
     let metrics = Arc::new(Metrics::new(&Config::for_test()));
     let live = Arc::new(LiveState::new(Arc::new(store), applied_state(3), metrics, Clock::system()));
-    let flusher = Flusher::new(snapshots.clone(), index, pauses);
+    let flusher = Flusher::new(snapshots.clone(), None, pauses);
     flusher
         .start(live.clone(), Arc::new(DiskSpace::new(Arc::new(SimDisk::new()), Vec::new(), DiskReserve::Off)))
         .unwrap();
@@ -75,85 +38,6 @@ pub(super) async fn wait_until(condition: impl Fn() -> bool) {
         }
     };
     tokio::time::timeout(Duration::from_secs(60), poll).await.expect("the condition holds in time");
-}
-
-#[tokio::test]
-async fn stale_or_foreign_index_is_harmless_and_catches_up() {
-    let (disk, backend) = (SimDisk::new(), SharedBackend::default());
-    let update_index = async |snapshots: &Snapshots| {
-        let shared = backend.clone();
-        let index = Index::new(Box::new(move || Ok(Box::new(shared.clone()))), None, false);
-        start_with(snapshots, load(snapshots), index, None).0.close().await;
-        backend.0.lock().crash();
-    };
-    let missing_blocks = |snapshots: &Snapshots, expected: &Store| {
-        let blocks = EntryBlocks::from_stream(index::read(&backend).unwrap().into_iter());
-        let (loaded, missing) = snapshots.manifest().unwrap().load_with(blocks).unwrap();
-        assert_same(&loaded.store, expected);
-        missing
-    };
-    // The same revisions, with other keys.
-    let (foreign, store) = (open(&SimDisk::new()), Store::new());
-    (100..200).for_each(|key| put(&store, key, 0));
-    foreign.save(&store, applied_state(3)).unwrap();
-    update_index(&foreign).await;
-    for index in 1..=4 {
-        let snapshots = open(&disk);
-        let store = load(&snapshots);
-        advance(&store, index);
-        collect(&store, &snapshots).unwrap();
-        snapshots.save(&store, applied_state(3)).unwrap();
-        assert!(missing_blocks(&snapshots, &model(index)) > 0);
-        update_index(&snapshots).await;
-        assert_eq!(missing_blocks(&snapshots, &model(index)), 0);
-        let blocks = snapshots.manifest().unwrap().files.iter().flat_map(|file| file.entry_blocks()).count();
-        assert_eq!(index::read(&backend).unwrap().len(), blocks, "obsolete entries are deleted");
-    }
-}
-
-#[tokio::test]
-async fn index_holds_no_more_than_its_cache() {
-    crate::base::member_scope::standalone(async {
-        crate::base::memory_budget::set_limit(64 << 20);
-        let snapshots = open(&SimDisk::new());
-        let store = Store::new();
-        // Each key fills an entry block.
-        for number in 0..1100 {
-            let put = pb::PutRequest { key: format!("{number:<4200}").into(), ..Default::default() };
-            store.apply(&Command::Put(put)).0.response.unwrap();
-        }
-        snapshots.save(&store, applied_state(3)).unwrap();
-        let backend = SharedBackend::default();
-        let shared = backend.clone();
-        let index = Index::new(Box::new(move || Ok(Box::new(shared.clone()))), None, false);
-        start_with(&snapshots, load(&snapshots), index, None).0.close().await;
-        let blocks = EntryBlocks::from_stream(index::read(&backend).unwrap().into_iter());
-        let (loaded, missing) = snapshots.manifest().unwrap().load_with(blocks).unwrap();
-        assert_eq!(missing, 1100 - 1024);
-        assert_eq!(loaded.store.hash_kv(0).unwrap().hash, store.hash_kv(0).unwrap().hash);
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn slow_or_failed_index_delays_no_commit() {
-    let (disk, barrier) = (SimDisk::new(), Arc::new(std::sync::Barrier::new(2)));
-    let mut first_open = Some(barrier.clone());
-    let opener: index::Opener = Box::new(move || {
-        if let Some(barrier) = first_open.take() {
-            barrier.wait();
-            barrier.wait();
-        }
-        Err(Error::NoRoom { path: DIR.into(), free: 0, needed: 1 })
-    });
-    let (flusher, live) = start_with(&open(&disk), model(3), Index::new(opener, None, true), None);
-    barrier.wait();
-    write(&live, |store| put(store, 1, 0));
-    flusher.commit().await.unwrap();
-    barrier.wait();
-    flusher.close().await;
-    assert!(flusher.index().last_error().is_some() && flusher.last_error().is_none());
-    assert_same(&load(&open(&disk)), &live.store);
 }
 
 #[tokio::test]
@@ -209,7 +93,7 @@ async fn paused_compaction_resumes_after_a_restart() {
     compact(&store);
     let (before, pauses) =
         (store.sizes().history_bytes, CompactionPauses { revisions: 1, time: Duration::from_secs(3600) });
-    let (flusher, paused) = start_with(&open(&disk), store, Index::default(), Some(pauses));
+    let (flusher, paused) = start_with(&open(&disk), store, Some(pauses));
     flusher.commit().await.unwrap();
     flusher.close().await;
     let snapshots = open(&disk);

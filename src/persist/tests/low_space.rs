@@ -1,6 +1,6 @@
 //! Tests of the space that flushes, garbage collection and exports take on a nearly full disk.
 
-use super::flusher::{SharedBackend, wait_until};
+use super::flusher::wait_until;
 use super::*;
 use crate::base::clock::Clock;
 use crate::base::tunable::Tunable;
@@ -8,7 +8,6 @@ use crate::config::{Config, DiskReserve};
 use crate::metrics::Metrics;
 use crate::persist::LiveState;
 use crate::persist::flusher::Flusher;
-use crate::persist::index::{self, Index};
 use crate::persist::snapshot::StateView;
 use crate::storage::disk_space::DiskSpace;
 use crate::storage::encryption::random_bytes;
@@ -30,7 +29,7 @@ fn start(disk: &SimDisk, snapshots: &Snapshots, live: &Arc<LiveState>) -> (Flush
     set_free_bytes(disk, RESERVE_BYTES / 2);
     let space = Arc::new(DiskSpace::new(Arc::new(disk.clone()), vec![DIR.into()], DiskReserve::Bytes(RESERVE_BYTES)));
     assert!(space.poll().is_some());
-    let flusher = Flusher::new(snapshots.clone(), Index::default(), None);
+    let flusher = Flusher::new(snapshots.clone(), None, None);
     flusher.start(live.clone(), space.clone()).unwrap();
     (flusher, space)
 }
@@ -134,25 +133,4 @@ fn snapshot_for_a_client_spills_only_if_it_fits() {
     drop(snapshots.spill_files().revoke());
     assert!(revoked.read_at(0, &mut [0]).is_err());
     assert!(prepare().file.is_some());
-}
-
-#[tokio::test]
-async fn index_leaves_the_space_for_tombstones() {
-    let disk = SimDisk::new();
-    let snapshots = open(&disk);
-    let live = live_state(save_with_garbage(&snapshots, Vec::new));
-    let space = Arc::new(DiskSpace::new(Arc::new(disk.clone()), vec![DIR.into()], DiskReserve::Bytes(RESERVE_BYTES)));
-    space.set_flush_bytes(100 << 20);
-    for (free_bytes, is_updated) in [((100 << 20) + 2 * RESERVE_BYTES, false), (200 << 20, true)] {
-        set_free_bytes(&disk, free_bytes);
-        assert_eq!(space.poll(), None);
-        let backend = SharedBackend::default();
-        let shared = backend.clone();
-        let index = Index::new(Box::new(move || Ok(Box::new(shared.clone()))), None, false);
-        let flusher = Flusher::new(snapshots.clone(), index, None);
-        flusher.start(live.clone(), space.clone()).unwrap();
-        flusher.close().await;
-        assert_eq!(!index::read(&backend).unwrap().is_empty(), is_updated);
-        assert_eq!(flusher.index().last_error(), None);
-    }
 }

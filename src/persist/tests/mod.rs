@@ -2,6 +2,7 @@
 
 mod dictionaries;
 mod flusher;
+mod index;
 mod low_space;
 mod peaks;
 mod raft_format;

@@ -1,9 +1,8 @@
-//! Reads the checkpoint of an earlier release: a sled database with all records. Opening sled
-//! rewrites its files, so only a temporary copy is ever opened.
+//! Decodes the entries of a checkpoint of release 0.1.0, which `storage::sled::checkpoint` reads.
 //!
 //! ```text
-//! meta "mark"      -> AppliedState
-//! meta "state"     -> state::Meta
+//! 00*8 "mmark"     -> AppliedState
+//! 00*8 "mstate"    -> state::Meta
 //! RevisionKey      -> record
 //! last:u64be 'p'   -> item*              the small records of the 16 main revisions up to `last`
 //! item := tag:u8  length:u16le  record
@@ -11,96 +10,87 @@
 //! ```
 
 use std::io;
-use std::ops::ControlFlow;
-use std::path::PathBuf;
-use std::sync::mpsc::sync_channel;
+use std::path::{Path, PathBuf};
 
 use super::Sink;
 use crate::persist::applied_state::AppliedState;
 use crate::proto::{Record, Revision};
 use crate::state::Meta;
-use crate::storage::backend::{self, Backend, RevisionKey, open};
+use crate::storage::data_dir::DataDir;
 use crate::storage::data_file::invalid;
-use crate::storage::temp_dir::ScratchDir;
+use crate::storage::encryption::Cipher;
+use crate::storage::revision_key::RevisionKey;
+use crate::storage::sled::checkpoint;
+
+/// The start of every key that is not a record's.
+const META_PREFIX: &[u8] = b"\0\0\0\0\0\0\0\0m";
 
 /// A checkpoint, and the directory in which to copy it.
-#[derive(Clone)]
 pub struct Checkpoint {
-    /// The options of the original.
-    pub options: open::Options,
-    /// The parent of the temporary copy.
-    pub temp_dir: PathBuf,
+    dir: PathBuf,
+    cipher: Option<Cipher>,
+    temp_dir: PathBuf,
+}
+
+/// The records of the 16 main revisions from `first` on, on their way to `sink`.
+struct Group {
+    first: i64,
+    records: Vec<(Revision, bool, Record)>,
+    sink: Sink,
 }
 
 impl Checkpoint {
-    /// Runs `read` on a copy, whose content checksum must hold too.
-    fn examine<T: Send + 'static>(
-        &self,
-        read: impl FnOnce(&dyn Backend) -> io::Result<T> + Send + 'static,
-    ) -> io::Result<T> {
-        let failed = |error: &dyn std::fmt::Display| {
-            io::Error::other(format!(
-                "cannot read the checkpoint through a temporary copy in {}: {error}",
-                self.temp_dir.display()
-            ))
-        };
-        let scratch = ScratchDir::create_in(&self.temp_dir).map_err(|error| failed(&error))?;
-        let copy =
-            open::copy(&self.options, &scratch.path().join("checkpoint"), u64::MAX).map_err(|error| failed(&error))?;
-        let [copy_dir, original] = [&copy.dir, &self.options.dir].map(|dir| dir.display().to_string());
-        let (sender, receiver) = sync_channel(1);
-        let examined =
-            open::examine(copy, move |backend| sender.send(read(backend)).map_err(|error| error.to_string()));
-        match (examined.map_err(|error| failed(&error))?, receiver.try_recv()) {
-            (_, Ok(Err(error))) => Err(io::Error::new(error.kind(), error.to_string().replace(&copy_dir, &original))),
-            (Ok(()), Ok(result)) => result,
-            (Ok(()), Err(_)) => Err(invalid("it is empty")),
-            (Err(reason), _) => Err(invalid(reason.replace(&copy_dir, &original))),
-        }
+    /// Refers to the checkpoint of `data_dir`, which is read through a copy in `temp_dir`.
+    pub fn new(data_dir: &DataDir, temp_dir: &Path) -> Self {
+        Self { dir: data_dir.checkpoint_dir(), cipher: data_dir.cipher().cloned(), temp_dir: temp_dir.to_owned() }
+    }
+
+    /// Returns the index of the last WAL entry that it probably holds, without opening it.
+    pub fn applied_hint(&self) -> Option<u64> {
+        checkpoint::applied_hint(&self.dir)
     }
 
     /// Verifies the checkpoint and returns its metadata, unless it is empty.
     pub(super) fn read_header(&self) -> io::Result<Option<(AppliedState, Meta)>> {
-        self.examine(|backend| {
-            let get = |name| backend.get(&backend::meta_key(name)).map_err(to_io_error);
-            let Some(applied_state) = get("mark")? else { return Ok(None) };
-            let meta = Meta::decode(&get("state")?.unwrap_or_default()).map_err(|error| invalid(error.to_string()))?;
-            Ok(Some((AppliedState::decode(&applied_state)?, meta)))
-        })
+        let none = (None, Vec::new());
+        let header = checkpoint::fold(&self.dir, self.cipher.as_ref(), &self.temp_dir, none, |header, key, value| {
+            match key.strip_prefix(META_PREFIX) {
+                Some(b"mark") => header.0 = Some(AppliedState::decode(value)?),
+                Some(b"state") => header.1 = value.to_vec(),
+                _ => {}
+            }
+            Ok(())
+        })?;
+        let (Some(applied_state), meta) = header else { return Ok(None) };
+        Ok(Some((applied_state, Meta::decode(&meta).map_err(|error| invalid(error.to_string()))?)))
     }
 
     /// Passes all records to `sink`, in revision order.
-    pub(super) fn read_records(&self, mut sink: Sink) -> io::Result<Sink> {
-        self.examine(move |backend| {
-            let (mut group, mut records) = (0, Vec::new());
-            let mut add = |key: &[u8], value: &[u8]| {
-                let first = key.first_chunk().map_or(0, |main| i64::from_be_bytes(*main) & !15);
-                if std::mem::replace(&mut group, first) != first {
-                    drain(&mut records, &mut sink)?;
-                }
-                decode(key, value, first, &mut records).ok_or_else(|| invalid("a record is malformed"))
-            };
-            let mut visit = |key: &[u8], value: &[u8]| {
-                add(key, value).map(ControlFlow::Continue).map_err(|error| backend::Error::Visitor(Box::new(error)))
-            };
-            backend.scan(backend::REVISIONS_START, backend::REVISIONS_END, &mut visit).map_err(to_io_error)?;
-            drain(&mut records, &mut sink).map(|()| sink)
-        })
+    pub(super) fn read_records(&self, sink: Sink) -> io::Result<Sink> {
+        let group = Group { first: 0, records: Vec::new(), sink };
+        let mut group = checkpoint::fold(&self.dir, self.cipher.as_ref(), &self.temp_dir, group, Group::add)?;
+        group.drain().map(|()| group.sink)
     }
 }
 
-fn to_io_error(error: backend::Error) -> io::Error {
-    match error {
-        backend::Error::Visitor(error) => error.downcast().map_or_else(io::Error::other, |error| *error),
-        error if crate::storage::fs::is_transient(&error) => io::Error::other(error),
-        error => invalid(error.to_string()),
+impl Group {
+    fn add(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
+        if key.starts_with(META_PREFIX) {
+            return Ok(());
+        }
+        let first = key.first_chunk().map_or(0, |main| i64::from_be_bytes(*main) & !15);
+        if std::mem::replace(&mut self.first, first) != first {
+            self.drain()?;
+        }
+        decode(key, value, first, &mut self.records).ok_or_else(|| invalid("a record is malformed"))
     }
-}
 
-/// Records with their own key sort before their group's, so this restores the revision order.
-fn drain(records: &mut Vec<(Revision, bool, Record)>, sink: &mut Sink) -> io::Result<()> {
-    records.sort_by_key(|(revision, ..)| *revision);
-    records.drain(..).try_for_each(|(revision, is_tombstone, record)| sink.push(revision, is_tombstone, &record))
+    /// Records with their own key sort before their group's, so this restores the revision order.
+    fn drain(&mut self) -> io::Result<()> {
+        self.records.sort_by_key(|(revision, ..)| *revision);
+        let mut records = self.records.drain(..);
+        records.try_for_each(|(revision, is_tombstone, record)| self.sink.push(revision, is_tombstone, &record))
+    }
 }
 
 fn decode(key: &[u8], mut value: &[u8], first: i64, records: &mut Vec<(Revision, bool, Record)>) -> Option<()> {

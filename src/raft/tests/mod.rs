@@ -33,7 +33,6 @@ use crate::config::DiskReserve;
 use crate::maintenance::retention::Retention;
 use crate::maintenance::scrub::Scrubber;
 use crate::persist::applied_state::AppliedState;
-use crate::persist::index::Index;
 use crate::persist::raft_types::{self, MemberInfo, TypeConfig};
 use crate::persist::snapshot::{self, Snapshots};
 use crate::persist::tests::{DIR, open};
@@ -96,7 +95,7 @@ impl RaftStateMachine<TypeConfig> for CommittingMachine {
 }
 
 fn flusher(snapshots: &Snapshots) -> Flusher {
-    Flusher::new(snapshots.clone(), Index::default(), None)
+    Flusher::new(snapshots.clone(), None, None)
 }
 
 fn metrics() -> Arc<Metrics> {

@@ -1,27 +1,28 @@
-//! Copies of entry blocks, which a start receives from the index while it loads the data files.
+//! Copies of entry blocks, which a start takes from the index before it loads the data files.
 
 use std::iter::Peekable;
+use std::vec;
 
 use bytes::Bytes;
 
 use crate::proto::Revision;
 
-/// A stream of entry blocks, each with the revision of its first entry, in ascending order.
-pub struct EntryBlocks(Peekable<Box<dyn Iterator<Item = (Revision, Bytes)>>>);
+/// Entry blocks, each with the revision of its first entry, in ascending order.
+pub struct EntryBlocks(Peekable<vec::IntoIter<(Revision, Bytes)>>);
+
+impl From<Vec<(Revision, Bytes)>> for EntryBlocks {
+    fn from(blocks: Vec<(Revision, Bytes)>) -> Self {
+        Self(blocks.into_iter().peekable())
+    }
+}
 
 impl EntryBlocks {
-    /// Creates an empty stream.
+    /// Returns no blocks.
     pub fn new() -> Self {
-        Self::from_stream(std::iter::empty())
+        Vec::new().into()
     }
 
-    /// Wraps `blocks`, which is only read as far as needed.
-    pub fn from_stream(blocks: impl Iterator<Item = (Revision, Bytes)> + 'static) -> Self {
-        let blocks: Box<dyn Iterator<Item = _>> = Box::new(blocks.fuse());
-        Self(blocks.peekable())
-    }
-
-    /// Takes the block that starts at `first`, and discards all earlier ones. Blocks.
+    /// Takes the block that starts at `first`, and discards all earlier ones.
     pub(super) fn remove(&mut self, first: &Revision) -> Option<Bytes> {
         while self.0.next_if(|(other, _)| other < first).is_some() {}
         self.0.next_if(|(other, _)| other == first).map(|(_, block)| block)

@@ -3,7 +3,7 @@
 
 use super::{Bucket, Error, LiveKeySummary, LiveKeys, SnapshotReader};
 use crate::proto::Fields;
-use crate::storage::backend::RevisionKey;
+use crate::storage::revision_key::RevisionKey;
 
 /// etcd's hash of the key history, with the revisions that it covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

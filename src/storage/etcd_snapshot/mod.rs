@@ -33,7 +33,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::proto::authpb;
-use crate::storage::backend::RevisionKey;
+use crate::storage::revision_key::RevisionKey;
 
 pub use self::bolt_reader::{Cursor, Entry};
 pub use self::bolt_writer::Layout;

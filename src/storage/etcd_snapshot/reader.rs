@@ -10,8 +10,8 @@ use super::bolt_reader::BoltFile;
 use super::{Auth, Bucket, Cursor, Error, HASH_BYTES, Member, Meta, STORAGE_VERSION_KEY};
 use crate::proto::leasepb::Lease;
 use crate::proto::{Record, authpb, etcdserverpb as pb};
-use crate::storage::backend::RevisionKey;
 use crate::storage::fs::{Disk, File, RealDisk};
+use crate::storage::revision_key::RevisionKey;
 
 /// Reads a kelson or etcd snapshot, or a bare bbolt database without the hash. Pages are read on
 /// demand and are not cached.

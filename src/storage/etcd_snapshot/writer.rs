@@ -11,8 +11,8 @@ use super::bolt_writer::BoltWriter;
 use super::{Auth, Bucket, Error, Layout, Member, Meta, STORAGE_VERSION_KEY, io_error};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::leasepb::Lease;
-use crate::storage::backend::RevisionKey;
 use crate::storage::fs::{Disk, File, OpenMode, RealDisk, parent_of};
+use crate::storage::revision_key::RevisionKey;
 
 /// Stands in for the path in errors about a streamed snapshot.
 const STREAM: &str = "snapshot stream";

@@ -2,7 +2,7 @@
 //! it can be read anywhere with the key-encryption key.
 //!
 //! In-place updates are not crash safe in this format. The WAL therefore encrypts individual
-//! entries, and the backend encrypts individual values.
+//! entries, and the index encrypts individual blocks.
 //!
 //! ```text
 //! file   := header  chunk*

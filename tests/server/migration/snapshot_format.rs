@@ -5,10 +5,10 @@
 
 use std::path::Path;
 
-use kelson::internal::storage::backend::RevisionKey;
 use kelson::internal::storage::etcd_snapshot::{
     Bucket, ConfState, Meta, STORAGE_VERSION, SnapshotReader, SnapshotWriter,
 };
+use kelson::internal::storage::revision_key::RevisionKey;
 use kelson::proto::leasepb::Lease;
 use kelson::proto::{Put, Record};
 use test_support::command::stdout_of;

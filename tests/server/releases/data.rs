@@ -22,7 +22,7 @@ use super::{
 };
 use crate::api::gateway::Http;
 use crate::security::encryption::repair::corrupt_files;
-use crate::storage::data_files::{DATA_FILES, FROM_INDEX, INDEX};
+use crate::storage::data_files::{DATA_FILES, INDEX};
 
 const RECORDS: &str = "a/member/state/records";
 const CHECKPOINT: &str = "a/member/state/checkpoint";
@@ -66,8 +66,6 @@ async fn assert_data_files_are_served(release: &str, name: &str, flags: &[&str])
     fixture.run(&[&["verify", "a"], flags].concat());
     let log = fixture.start_and_kill(flags).await;
     assert!(!log.contains("unusable files"), "{log}");
-    // Only a graceful stop is sure to complete the index.
-    assert!(name != "stopped" || log.contains(FROM_INDEX), "{log}");
     fixture.assert_served(&["a"], flags).await;
 }
 
@@ -240,7 +238,7 @@ async fn recorded_data_files_open_with_and_without_their_index() {
                 fs::remove_dir_all(fixture.path("a").join(INDEX)).unwrap();
             }
             let log = fixture.start_and_kill(flags).await;
-            assert!(log.contains(FROM_INDEX) == has_index && !log.contains("unusable files"), "{log}");
+            assert!(!fixture.path("a").join(INDEX).exists() && !log.contains("unusable files"), "{log}");
             fixture.assert_served(&["a"], flags).await;
         }
     }

@@ -402,8 +402,7 @@ async fn member_does_not_spawn_sync_command() {
     member.ready().await;
     member.client().put("k", "v").await;
     member.client().maintenance(0).defragment(pb::DefragmentRequest {}).await.unwrap();
-    // On a busy machine, the defragmentation continues in the background.
-    let manifest = member.data.join(INDEX).join("MANIFEST");
-    until_stalled(dir.path(), "the index exists", async || manifest.exists()).await;
+    member.stop().await;
+    assert!(member.data.join(INDEX).exists());
     assert!(!ran.exists() && !member.log().contains("sync command"), "{}", member.log());
 }

@@ -114,10 +114,7 @@ async fn completely_full_disk_recovers_after_a_delete_and_a_compaction() {
     let mut member = on_small_disk(dir.path(), "m");
     member.start("", "new");
     member.ready().await;
-    write(&member, 0..20).await;
-    let index = mounted_data(&member).join("member/state/index");
-    until("the index exists", async || index.exists()).await;
-    write(&member, 20..KEYS).await;
+    write(&member, 0..KEYS).await;
     let ballast = mounted_data(&member).join("member/state/ballast");
     let ballast_bytes = || fs::metadata(&ballast).map_or(0, |metadata| metadata.len());
     until("the ballast exists", async || ballast_bytes() > 0).await;
@@ -141,7 +138,6 @@ async fn completely_full_disk_recovers_after_a_delete_and_a_compaction() {
         fill();
     }
     until("the alarm is raised", async || member.log().contains("raising alarm")).await;
-    until("the index is deleted", async || !index.exists()).await;
     fill();
 
     until("the delete succeeds", async || member.client().kv(0).delete_range(delete("1", "2")).await.is_ok()).await;

@@ -96,7 +96,7 @@ async fn inspect_prints_memory_breakdown_of_running_member() {
         let (head, parts) = text.split_once('\n').unwrap();
         assert!(head.starts_with("m: ") && head.ends_with("B resident"), "{text}");
         let parts: BTreeMap<_, _> = parts.lines().map(|line| line.trim().split_once(' ').unwrap()).collect();
-        for part in ["index", "records", "history", "log", "checkpoint", "connections", "watchers", "allocator"] {
+        for part in ["index", "records", "history", "log", "connections", "watchers", "allocator"] {
             assert!(parts.contains_key(part), "{part}: {text}");
         }
         assert_eq!(parts.len(), MemoryBreakdown::of(&member).await.parts().count(), "{text}");

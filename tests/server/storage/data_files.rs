@@ -17,7 +17,7 @@ use crate::helpers::grpc::{put_op, unconditional_txn};
 pub const DATA_FILES: &str = "member/state/data";
 pub const INDEX: &str = "member/state/index";
 /// Logged by a start that found every entry in the index.
-pub const FROM_INDEX: &str = r#""from_index":true"#;
+const FROM_INDEX: &str = r#""from_index":true"#;
 const KEYS: usize = 1000;
 
 /// Returns the manifest of an unencrypted member, if it is intact.
@@ -86,7 +86,7 @@ async fn a_start_loads_from_the_index_and_serves_the_same_without_it() {
         member.stop().await;
         match case {
             "missing" => fs::rename(&index, &older),
-            "corrupt" => fs::write(index.join("MANIFEST"), "truncated"),
+            "corrupt" => fs::remove_dir_all(index.join("blocks/metadata")),
             _ => fs::remove_dir_all(&index).and_then(|()| fs::rename(&older, &index)),
         }
         .unwrap();
@@ -105,7 +105,8 @@ async fn a_kill_loses_nothing_right_after_a_restart_or_a_compaction() {
     start(&mut member).await;
     for _ in 0..2 {
         member.kill();
-        assert!(start(&mut member).await && state(&member).await == before);
+        start(&mut member).await;
+        assert!(state(&member).await == before);
     }
     for (value, physical) in [("b", false), ("c", true)] {
         compact(&member, write_keys(&member, value).await - 1, physical).await;

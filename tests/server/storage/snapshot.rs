@@ -9,8 +9,8 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 
-use kelson::internal::storage::backend::RevisionKey;
 use kelson::internal::storage::etcd_snapshot::{Bucket, Meta, SnapshotWriter};
+use kelson::internal::storage::revision_key::RevisionKey;
 use kelson::proto::etcdserverpb as pb;
 use kelson::proto::leasepb::Lease;
 use kelson::proto::{Put, Record};

@@ -406,7 +406,7 @@ async fn offline_tools_read_everything_and_write_nothing() {
                 member.ready().await;
                 member.kill();
             }
-            "corrupt index" => fs::write(member.data.join("member/state/index/MANIFEST"), "truncated").unwrap(),
+            "corrupt index" => fs::create_dir_all(member.data.join("member/state/index/blocks")).unwrap(),
             "corrupt manifest" => fs::write(member.data.join("member/state/data/MANIFEST"), "truncated").unwrap(),
             "no state" => fs::remove_dir_all(member.data.join("member/state")).unwrap(),
             _ => {}

@@ -1,6 +1,5 @@
 //! One machine: its flags and volumes, the member process, and a client that writes through it.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +18,6 @@ use parking_lot::Mutex;
 use super::oracle::{Oracle, put_request};
 use super::schedule::{Difference, Schedule};
 use super::volumes::{FileSystem, WAL_DIR};
-use crate::disk::SharedBackend;
 use crate::duplicator::Duplicator;
 use crate::fast_elections::FastElections;
 use crate::network::{host, peer_url, peer_urls, serve};
@@ -180,14 +178,6 @@ impl Environment for Machine {
 
     fn wal_options(&self) -> WalOptions {
         WalOptions { segment_bytes: SEGMENT_BYTES, ..WalOptions::in_memory(self.clock.clone()) }
-    }
-
-    fn backend(&self) -> SharedBackend {
-        self.files.volume(Path::new(DATA_DIR)).backend.lock().clone()
-    }
-
-    fn on_empty(&self) {
-        *self.files.volume(Path::new(DATA_DIR)).backend.lock() = SharedBackend::default();
     }
 
     fn on_recovered(&self) {

@@ -9,7 +9,6 @@ use kelson::internal::bootstrap::cluster_guards::stored_lineage;
 use kelson::internal::storage::fs::{Disk, File, FileStat, Kind, Lock, OpenMode, SimDisk};
 use parking_lot::Mutex;
 
-use crate::disk::SharedBackend;
 use crate::startup::DATA_DIR;
 
 /// `--wal-dir`, if the schedule has separate WAL volumes.
@@ -21,8 +20,6 @@ const MOUNT_POINTS: [&str; 2] = [DATA_DIR, WAL_DIR];
 pub(super) struct VolumePair {
     /// Holds each volume's files under its mount point.
     pub disk: SimDisk,
-    /// The index on the data volume.
-    pub backend: Arc<Mutex<SharedBackend>>,
     device: u64,
 }
 
@@ -32,7 +29,7 @@ impl VolumePair {
         for dir in MOUNT_POINTS {
             disk.create_dir_all(Path::new(dir)).expect("the disk has no faults");
         }
-        Self { disk, backend: Arc::default(), device }
+        Self { disk, device }
     }
 }
 

@@ -13,8 +13,7 @@ use crate::target::{Launch, Template};
 
 /// Marker in the names of files that a member quarantines as corrupt.
 const QUARANTINE_MARKER: &str = ".bad";
-/// Time for a member under writes to create all its initial files, including the index, which
-/// follows the first data file within three seconds.
+/// Time for a member under writes to create all its initial files.
 const FIRST_FILES: Duration = Duration::from_secs(8);
 /// Number and size of the puts, which fill one data file of the minimum size.
 const PUTS: u64 = 20;

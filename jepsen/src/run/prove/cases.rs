@@ -182,7 +182,6 @@ fn mutants() -> Vec<Case> {
         mutant("term-unbounded", &plans::LAST_TERM, &["faults/last-term"]),
         mutant("damaged-snapshot-fatal", &plans::ROTTEN_SNAPSHOT, &["faults/rotten-snapshot"]),
         mutant("snapshot-unchecked", &plans::ROTTEN_FOR_LEARNER, &["faults/rotten-for-learner"]),
-        mutant("unfinished-is-bad", &plans::FIRST_START_KILLED, &["faults/first-start-killed"]),
         mutant("catch-up-in-place", &plans::COLD_LOG, &["faults/cold-log"]),
         mutant("values-logged", &plans::WAITS_IN_WORDS, &["faults/waits-in-words"]),
         mutant("missing-unnamed", &plans::WAITS_IN_WORDS, &["faults/waits-in-words"]),

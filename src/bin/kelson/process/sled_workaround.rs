@@ -1,7 +1,7 @@
 //! Prevents sled from running external programs. `cmd::server` calls this before starting a member.
 //!
 //! sled runs `sync` twice on every open, which blocks until all dirty pages on the machine are
-//! written, on every disk. `storage::backend::sled` performs the syncs that sled needs, and sled
+//! written, on every disk. `storage::sled` performs the syncs that sled needs, and sled
 //! continues if the program is not found.
 
 /// Makes every `PATH` lookup fail, unless the backups at `backup_url` need the Azure CLI and the

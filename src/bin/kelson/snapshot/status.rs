@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use kelson::config::go_parse::byte_size;
-use kelson::internal::storage::backend::RevisionKey;
 use kelson::internal::storage::data_dir::frozen_database_note;
 use kelson::internal::storage::etcd_snapshot::{Bucket, Error, LiveKeys, SnapshotReader};
 use kelson::internal::storage::fs::Disk;
 use kelson::internal::storage::fs::encrypted::disk_for;
+use kelson::internal::storage::revision_key::RevisionKey;
 use kelson::proto::Fields;
 
 use super::output::{self, Item};

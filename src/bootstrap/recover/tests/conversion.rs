@@ -3,7 +3,8 @@
 use super::refusals::{VOTER_ID, open_error};
 use super::*;
 use crate::persist::snapshot::StateView;
-use crate::storage::backend::{RevisionKey, WriteBatch, meta_key};
+use crate::storage::revision_key::RevisionKey;
+use crate::storage::sled;
 
 const VERSION: &str = "/data/member/version";
 
@@ -17,15 +18,17 @@ fn write_snapshot(dir: &DataDir, index: u64) -> PathBuf {
 }
 
 fn write_checkpoint(dir: &DataDir, applied_state: &AppliedState) {
-    let (store, mut batch) = (store_at(applied_state.index()), WriteBatch::default());
-    batch.put(&meta_key("mark"), &applied_state.encode());
-    batch.put(&meta_key("state"), &store.meta().encode());
+    let store = store_at(applied_state.index());
+    let entry = |key: &[u8], value: &[u8]| (key.to_vec(), [&[0], value].concat());
+    let mut entries = vec![
+        entry(b"\0\0\0\0\0\0\0\0mmark", &applied_state.encode()),
+        entry(b"\0\0\0\0\0\0\0\0mstate", &store.meta().encode()),
+    ];
     for (revision, tombstone, record) in store.view().records() {
-        batch.put(&RevisionKey { main: revision.main, sub: revision.sub, tombstone }.encode(), record.as_bytes());
+        let key = RevisionKey { main: revision.main, sub: revision.sub, tombstone };
+        entries.push(entry(&key.encode(), record.as_bytes()));
     }
-    let mut backend = open::reopen(&backend_options(dir, dir.checkpoint_dir()), true).unwrap();
-    backend.write(&batch).unwrap();
-    backend.flush().unwrap();
+    sled::tests::write_checkpoint(&dir.checkpoint_dir(), entries);
 }
 
 /// Writes the header of an index image, which is all that a start reads.

@@ -484,11 +484,12 @@ async fn encryption_is_enabled_rotated_and_disabled_online() {
     until("no bytes to be left", async || metric(&member, "kelson_encryption_outdated_bytes").await == Some(0.0)).await;
     assert_has_keys(&member, 60).await;
 
-    // Rotation completes even without writes.
-    until("the first key everywhere", async || rotated_key(&member).is_some()).await;
-    let first = rotated_key(&member);
+    // Rotation completes even without writes. An earlier start may have completed the first one.
+    let log = member.log();
+    let first = &log.split_once("\"key_id\":\"").unwrap().1[..16];
     file.set(&[KEYS[1], KEYS[0]]);
-    until("the second key everywhere", async || rotated_key(&member) != first).await;
+    let is_second = |line: &str| line.contains(ROTATION_DONE) && !line.contains(first);
+    until("the second key everywhere", async || member.log().lines().any(is_second)).await;
     file.set(&KEYS[1..2]);
     member.kill();
     member.restart();

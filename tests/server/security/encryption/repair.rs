@@ -13,7 +13,6 @@ use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
 use crate::helpers::dataset::{StoreClient, StoreState};
 use crate::helpers::processes::leader;
-use crate::storage::data_files::INDEX;
 
 fn client(member: &Member) -> StoreClient {
     StoreClient(member.route.channel(&member.client_url))
@@ -133,11 +132,6 @@ async fn recover_replays_a_separate_wal_with_two_keys_and_changes_nothing() {
     write(&member, 60..65).await;
     let expected = client(&member).read_state().await;
     member.kill();
-    // The rotation replaces the index, so the kill can leave it missing or empty.
-    let index = member.data.join(INDEX);
-    fs::create_dir_all(&index).unwrap();
-    fs::write(index.join("MANIFEST"), "corrupt").unwrap();
-    corrupt_files(&index);
     fs::write(member.data.join("member/state/data/MANIFEST.copy"), "corrupt").unwrap();
 
     let before = files(&old);

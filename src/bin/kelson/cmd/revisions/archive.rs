@@ -9,11 +9,11 @@ use kelson::internal::backup::catalog::RestorePoint;
 use kelson::internal::backup::read::Workspace;
 use kelson::internal::persist::snapshot;
 use kelson::internal::state::{Meta, Store};
-use kelson::internal::storage::backend::RevisionKey;
 use kelson::internal::storage::data_file::DataFiles;
 use kelson::internal::storage::disk_space::require_free_space;
 use kelson::internal::storage::etcd_snapshot::{Bucket, SnapshotReader};
 use kelson::internal::storage::fs::{RealDisk, encrypted};
+use kelson::internal::storage::revision_key::RevisionKey;
 
 use super::kubernetes::layout::may_be_prerequisite;
 use super::replay::Backups;
