@@ -9,10 +9,10 @@ use std::time::Duration;
 use crate::base::chunk_reader::ChunkReader;
 use crate::persist::Storage;
 use crate::persist::applied_state::{AppliedState, LoadedState};
-use crate::persist::flush::spill;
+use crate::persist::replay;
 use crate::persist::snapshot::{ExportStream, StateView};
 use crate::persist::wal_entry::is_proposal;
-use crate::state::{ResponseMode, Store};
+use crate::state::Store;
 use crate::storage::data_file::DataFiles;
 use crate::storage::etcd_snapshot::FileSummary;
 use crate::storage::fs::Disk;
@@ -170,13 +170,7 @@ impl ReplayState {
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
         for command in self.applied_state.advance_raw(entry)? {
-            // No client is waiting for the response.
-            self.store.apply_with_mode(&command, ResponseMode::StatusOnly);
-            spill(&self.store, &self.files)?;
-            // A command that cannot read its records has a wrong result.
-            if self.files.corruption().is_some() {
-                return Err(io::Error::other("a data file that was just written is unreadable"));
-            }
+            replay::command(&command, &self.store, &self.files)?;
             if self.store.revision() >= revision {
                 return Ok(true);
             }

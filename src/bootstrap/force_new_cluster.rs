@@ -17,6 +17,7 @@ use crate::base::clock::Clock;
 use crate::bootstrap::Error;
 use crate::config::Config;
 use crate::persist::raft_types::MemberInfo;
+use crate::persist::replay;
 use crate::proto::etcdserverpb as pb;
 use crate::raft::force_new_cluster;
 use crate::raft::guards::history;
@@ -78,8 +79,7 @@ pub async fn apply_if_requested(
     };
     let replayed = crate::base::blocking::spawn(move || {
         let mut storage = storage;
-        force_new_cluster::replay(&storage.wal, &storage.store, &mut storage.applied_state, storage.snapshots.dir())
-            .map(|()| storage)
+        replay::wal(&storage.wal, &storage.store, &mut storage.applied_state, storage.snapshots.dir()).map(|()| storage)
     });
     let storage = replayed.await.map_err(std::io::Error::other)??;
     let others: BTreeMap<u64, MemberInfo> = storage

@@ -21,8 +21,7 @@ use crate::config::Config;
 use crate::persist::applied_state::{AppliedState, LoadedState};
 use crate::persist::raft_types::LogId;
 use crate::persist::snapshot::StateView;
-use crate::persist::{raft_format, wal_entry};
-use crate::raft::force_new_cluster;
+use crate::persist::{raft_format, replay, wal_entry};
 use crate::state::meta::Meta;
 use crate::storage::data_dir::{self, DataDir, RestoreClaim};
 use crate::storage::data_file::{DataFiles, is_data_loss};
@@ -152,7 +151,7 @@ fn read_intact(config: &Config, dir: DataDir, data_dir: &Path) -> Result<(StateV
             if let Some(losses) = &mut losses {
                 losses.observe(&entry, &state.applied_state).map_err(|error| to_message(&error))?;
             }
-            force_new_cluster::apply(entry, &state.store, &mut state.applied_state, &member.files)
+            replay::entry(entry, &state.store, &mut state.applied_state, &member.files)
                 .map_err(|error| to_message(&error))?;
         }
         Ok::<_, String>(())

@@ -15,6 +15,7 @@ pub mod manifest;
 pub mod prefix_writes;
 pub(crate) mod raft_format;
 pub mod raft_types;
+pub mod replay;
 pub mod snapshot;
 mod storage;
 #[cfg(test)]

@@ -13,19 +13,14 @@ use std::sync::Arc;
 
 use super::log_store::{LogStore, save_self_vote, start_log_after};
 use crate::persist::applied_state::AppliedState;
-use crate::persist::flush::spill;
 use crate::persist::raft_types::{MemberInfo, Membership, StoredMembership, log_id};
 use crate::persist::snapshot::Snapshots;
-use crate::state::{ResponseMode, Store};
-use crate::storage::data_file::DataFiles;
-use crate::storage::wal::{LogEntry, Wal, WalState};
-
-/// Bytes of entries read at a time.
-const READ_BYTES: usize = 8 << 20;
+use crate::state::Store;
+use crate::storage::wal::{Wal, WalState};
 
 /// Makes `member_id` the only member of its cluster. Blocks.
 ///
-/// `store` and `applied_state` must be at the end of the log (see [`replay`]). The caller must
+/// `store` and `applied_state` must be at the end of the log (see `persist::replay`). The caller must
 /// reopen all storage afterwards.
 ///
 /// # Errors
@@ -56,31 +51,4 @@ pub fn make_single_member(
     save_self_vote(wal, member_id, removal.leader_id.term)?;
     snapshots.save(store, applied_state)?;
     start_log_after(wal, member_id, removal, removal.leader_id.term)
-}
-
-/// Applies all log entries after the applied index, on a stopped member.
-///
-/// # Errors
-/// Fails on I/O errors, or if an entry cannot be decoded.
-pub fn replay(wal: &Wal, store: &Store, applied_state: &mut AppliedState, dir: &Arc<DataFiles>) -> io::Result<()> {
-    loop {
-        let next = applied_state.log_id.map_or(0, |id| id.index + 1).max(wal.state().first_index);
-        let entries = wal.read(next, u64::MAX, READ_BYTES).map_err(io::Error::other)?;
-        if entries.is_empty() {
-            return Ok(());
-        }
-        entries.into_iter().try_for_each(|entry| apply(entry, store, applied_state, dir))?;
-    }
-}
-
-/// Applies the next entry on a stopped member. Records move from the heap to files in `dir`.
-///
-/// # Errors
-/// Fails on an I/O error, or if the entry cannot be decoded.
-pub fn apply(entry: LogEntry, store: &Store, applied_state: &mut AppliedState, dir: &Arc<DataFiles>) -> io::Result<()> {
-    for command in applied_state.advance_raw(entry)? {
-        // No client is waiting for the response.
-        store.apply_with_mode(&command, ResponseMode::StatusOnly);
-    }
-    spill(store, dir)
 }

@@ -14,9 +14,9 @@ use crate::bootstrap::{Error, etcd_lineage};
 use crate::config::Encryption;
 use crate::persist::applied_state::LoadedState;
 use crate::persist::manifest::Manifest;
+use crate::persist::replay;
 use crate::persist::snapshot::Snapshots;
 use crate::persist::upgrade::{self, Checkpoint, OldState};
-use crate::raft::force_new_cluster;
 use crate::storage::data_dir::DataDir;
 use crate::storage::data_file::{DataFile, DataFiles, invalid};
 use crate::storage::fs::{Disk, ReadOnlyDisk, RealDisk};
@@ -91,8 +91,7 @@ impl StoppedMember {
         };
         let mut state = state.map_err(|error| error.to_string())?;
         let stored_index = state.applied_state.index();
-        force_new_cluster::replay(&wal, &state.store, &mut state.applied_state, &self.files)
-            .map_err(|error| error.to_string())?;
+        replay::wal(&wal, &state.store, &mut state.applied_state, &self.files).map_err(|error| error.to_string())?;
         Ok(ReplayedState { state, wal, stored_index })
     }
 

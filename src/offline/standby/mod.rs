@@ -25,9 +25,10 @@ use crate::config::{Config, Url};
 use crate::persist::applied_state::AppliedState;
 use crate::persist::flush::spill;
 use crate::persist::raft_types::{Entry, Payload, Proposal, log_id};
+use crate::persist::replay;
 use crate::persist::snapshot::{Snapshots, StateView};
 use crate::proto::{Record, etcdserverpb as pb, mvccpb};
-use crate::raft::{force_new_cluster, log_store};
+use crate::raft::log_store;
 use crate::state::auth::Caller;
 use crate::state::{Command, Meta, ResponseMode, Store};
 use crate::storage::data_dir::{self, DataDir};
@@ -435,7 +436,7 @@ impl State {
         // resumes.
         wal.stop_waiting_for_space();
 
-        force_new_cluster::replay(&wal, &store, &mut applied_state, snapshots.dir())?;
+        replay::wal(&wal, &store, &mut applied_state, snapshots.dir())?;
         Ok(Self { source, store, applied_state, wal, snapshots, pending: None })
     }
 }

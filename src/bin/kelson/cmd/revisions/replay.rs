@@ -14,8 +14,8 @@ use kelson::internal::backup::segment::Record;
 use kelson::internal::backup::store::BackupStore;
 use kelson::internal::backup::timestamp;
 use kelson::internal::persist::applied_state::LoadedState;
-use kelson::internal::persist::flush::spill;
-use kelson::internal::state::{Command, ResponseMode};
+use kelson::internal::persist::replay;
+use kelson::internal::state::Command;
 
 use super::state::{Origin, State, Step, Visitor, check_end};
 use super::{check_order, failure, warn};
@@ -261,7 +261,7 @@ impl Replay<'_> {
         while !target.is_reached_at(self.index() - u64::from(!self.commands.is_empty()), self.revision()) {
             if let Some(command) = self.commands.pop_front() {
                 let store = &self.state.store;
-                store.apply_with_mode(&command, ResponseMode::StatusOnly);
+                replay::command(&command, store, &self.backups.workspace.files).map_err(failure)?;
                 if matches!(command.split_caller().1, Command::Compact(_)) {
                     while !store.compact_slice(store.revision(), COMPACTION_STEP_KEYS).done {}
                 }
@@ -271,7 +271,6 @@ impl Replay<'_> {
             } else {
                 let Some(segment) = self.segments.next() else { return Ok(false) };
                 if let Some(records) = self.backups.read_after(self.index(), segment)? {
-                    spill(&self.state.store, &self.backups.workspace.files).map_err(failure)?;
                     self.segment = Some(segment);
                     self.records = records.into();
                 }
