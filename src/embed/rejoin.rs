@@ -36,6 +36,8 @@ pub(super) async fn as_new_member(config: &Config, cause: Cause, error: Error) -
     tracing::warn!(cause = %error, "this member cannot use its data; it rejoins under a new ID if that is safe");
     let transports = Transports::open(config, &Clock::system())?;
     let applicant = Applicant::with_old_data(config, disk(), PeerDial::shared(config, &transports), random_u64()?);
-    let starts_over = self_heal::serve_during(config, &transports, &applicant, applicant.replace(cause)).await?;
-    if starts_over { Ok(()) } else { Err(error) }
+    match self_heal::serve_during(config, &transports, &applicant, applicant.replace(cause)).await? {
+        self_heal::Replacement::StartOver => Ok(()),
+        self_heal::Replacement::Removed => Err(error),
+    }
 }

@@ -7,8 +7,8 @@
 //! may have removed.
 //! If that ends before the manifest, it starts from what is left of the data files instead.
 
-use std::collections::btree_map::Entry;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -22,6 +22,7 @@ use crate::persist::applied_state::{AppliedState, LoadedState};
 use crate::persist::raft_types::LogId;
 use crate::persist::snapshot::StateView;
 use crate::persist::{raft_format, replay, wal_entry};
+use crate::state::Store;
 use crate::state::meta::Meta;
 use crate::storage::data_dir::{self, DataDir, RestoreClaim};
 use crate::storage::data_file::{DataFiles, is_data_loss};
@@ -113,92 +114,132 @@ pub fn recover(config: &Config, source_dir: &Path, source_wal_dir: Option<&Path>
 
 /// Reads the intact data in `dir`. Temporary files go to the target, `data_dir`.
 fn read_intact(config: &Config, dir: DataDir, data_dir: &Path) -> Result<(StateView, SalvageReport), String> {
-    let to_message = |error: &dyn std::fmt::Display| error.to_string();
     let files = DataFiles::temporary_in(data_dir).map_err(|error| format!("{}: {error}", data_dir.display()))?;
     let member = StoppedMember { dir, files };
-    let dir = &member.dir;
-    let (loaded, mut corruptions) = newest_state(&member)?;
-    let next_index = |applied_state: &AppliedState| applied_state.log_id.map_or(0, |id| id.index + 1);
+    let (newest, mut corruptions) = newest_state(&member)?;
     // Without a stored state, the WAL must start at the first entry.
-    let (mut state, mut lost_records) = (loaded.unwrap_or_default(), Vec::new());
-    let mut wal = salvage(&**dir.disk(), dir.wal_dir(), next_index(&state.applied_state), dir.cipher())
-        .map_err(|error| to_message(&error))?;
-    let synced =
-        wal.apply_watermark(&**dir.disk(), &recover::watermark_path(dir)).map_err(|error| to_message(&error))?;
-    let commit_index = |hint: &[u8]| raft_format::decode::<LogId>(hint).ok().map(|id| id.index);
-    let doubtful = wal.resolve_gaps(commit_index).map_err(|file| {
-        format!("{} contradicts the committed entries in {}. {FOREIGN_ADVICE}", file.display(), dir.wal_dir().display())
-    })?;
-    let SalvageResult {
-        mut entries,
-        undecryptable,
-        last_index,
-        has_unreadable_tail,
-        corruption: mut wal_corruptions,
-        ..
-    } = wal;
-    let member_id = identity::load_ids(dir).ok().flatten().map(|(member_id, _)| member_id);
-    let mut replay = |state: &mut LoadedState, mut losses: Option<&mut damaged_files::Losses>| {
-        // Terms never decrease in a Raft log, so a later leader has replaced these entries.
-        let term = state.applied_state.log_id.map_or(0, |id| id.leader_id.term);
-        entries.retain(|_, entry| entry.term >= term);
-        while let Entry::Occupied(entry) = entries.entry(next_index(&state.applied_state)) {
-            let is_doubtful = doubtful.iter().any(|range| range.contains(entry.key()));
-            if is_doubtful && !commits_alone(member_id, &state.applied_state, entry.get()) {
-                break;
-            }
-            let entry = entry.remove();
-            if let Some(losses) = &mut losses {
-                losses.observe(&entry, &state.applied_state).map_err(|error| to_message(&error))?;
-            }
-            replay::entry(entry, &state.store, &mut state.applied_state, &member.files)
-                .map_err(|error| to_message(&error))?;
-        }
-        Ok::<_, String>(())
-    };
-    replay(&mut state, None)?;
-    if let Some((damaged, mut losses)) =
-        damaged_files::load(&member, state.applied_state.index()).map_err(|error| to_message(&error))?
-    {
-        state = damaged;
-        replay(&mut state, Some(&mut losses))?;
-        (state.store, lost_records) = losses.remove_from(state.store, &member).map_err(|error| to_message(&error))?;
-    }
-    let LoadedState { store, applied_state } = state;
-    if wal_corruptions.is_empty() {
-        wal_corruptions.extend(wal_scan_error(&member));
-    }
-    let is_wal_intact = wal_corruptions.is_empty();
-    corruptions.extend(wal_corruptions);
+    let newest = newest.unwrap_or_default();
+    let mut log = IntactLog::read(&member, next_index(&newest.applied_state))?;
+    let (LoadedState { store, applied_state }, lost_records) =
+        log.replay_furthest(&member, newest).map_err(|error| error.to_string())?;
+    corruptions.extend_from_slice(&log.wal.corruption);
     let Some(applied) = applied_state.log_id else {
-        corruptions.push(format!("{} has no usable manifest", dir.data_files_dir().display()));
+        corruptions.push(format!("{} has no usable manifest", member.dir.data_files_dir().display()));
         return Err(format!("no intact data to recover from: {}", corruptions.join("; ")));
     };
-    let first = next_index(&applied_state);
-    let last = entries.keys().chain(&undecryptable).chain(&synced).copied().max().filter(|&last| last >= first);
-    let lost = last.map(|last| (first, last));
-    let (revision, keys) = (store.revision(), store.view().count(&[0], &[0]));
+
+    let revision = store.revision();
+    let keys = store.view().count(&[0], &[0]);
     store.bump_revision(revision_bump::for_cluster(revision, &Clock::system()));
     let voters: Vec<u64> = applied_state.membership.voter_ids().collect();
-    let had_other_voters = member_id.map_or(voters.len() > 1, |id| voters.iter().any(|voter| *voter != id));
-    // Alarms and members belong to the old cluster.
-    let mut meta = Meta { alarms: Vec::new(), members: Vec::new(), ..store.meta() };
-    meta.end_migration();
-    let membership = restore::membership(config, applied).map_err(|error| to_message(&error))?;
-    let applied_state = AppliedState { log_id: Some(applied), membership, ..AppliedState::default() };
     let report = SalvageReport {
         data_dir: data_dir.to_owned(),
         revision,
         bump_revision: store.revision().abs_diff(revision),
         keys,
         index: applied.index,
-        lost,
-        is_wal_end_known: synced.is_some() && !has_unreadable_tail && (is_wal_intact || last_index >= synced),
-        had_other_voters,
+        lost: log.lost_from(applied.index + 1),
+        is_wal_end_known: log.is_end_known(),
+        had_other_voters: log.member_id.map_or(voters.len() > 1, |id| voters.iter().any(|voter| *voter != id)),
         corruptions,
         lost_records,
     };
-    Ok((StateView { applied_state, meta, view: store.view() }, report))
+    Ok((state_of_new_cluster(config, &store, applied)?, report))
+}
+
+/// Returns the state without the alarms and the members of the old cluster.
+fn state_of_new_cluster(config: &Config, store: &Store, applied: LogId) -> Result<StateView, String> {
+    let mut meta = Meta { alarms: Vec::new(), members: Vec::new(), ..store.meta() };
+    meta.end_migration();
+    let membership = restore::membership(config, applied).map_err(|error| error.to_string())?;
+    let applied_state = AppliedState { log_id: Some(applied), membership, ..AppliedState::default() };
+    Ok(StateView { applied_state, meta, view: store.view() })
+}
+
+fn next_index(applied_state: &AppliedState) -> u64 {
+    applied_state.log_id.map_or(0, |id| id.index + 1)
+}
+
+/// What is readable of a member's WAL.
+struct IntactLog {
+    /// A replay removes the entries that it applies.
+    wal: SalvageResult,
+    /// The entries that a lost truncation may have removed.
+    doubtful: Vec<Range<u64>>,
+    /// The index of the WAL's watermark.
+    synced: Option<u64>,
+    member_id: Option<u64>,
+}
+
+impl IntactLog {
+    fn read(member: &StoppedMember, first: u64) -> Result<Self, String> {
+        let (dir, disk) = (&member.dir, &**member.dir.disk());
+        let mut wal = salvage(disk, dir.wal_dir(), first, dir.cipher()).map_err(|error| error.to_string())?;
+        let synced = wal.apply_watermark(disk, &recover::watermark_path(dir)).map_err(|error| error.to_string())?;
+        let commit_index = |hint: &[u8]| raft_format::decode::<LogId>(hint).ok().map(|id| id.index);
+        let doubtful = wal.resolve_gaps(commit_index).map_err(|file| {
+            let (file, wal_dir) = (file.display(), dir.wal_dir().display());
+            format!("{file} contradicts the committed entries in {wal_dir}. {FOREIGN_ADVICE}")
+        })?;
+        if wal.corruption.is_empty() {
+            wal.corruption.extend(wal_scan_error(member));
+        }
+        let member_id = identity::load_ids(dir).ok().flatten().map(|(member_id, _)| member_id);
+        Ok(Self { wal, doubtful, synced, member_id })
+    }
+
+    /// Replays onto `intact`. If that ends before the manifest, continues from what is left of the data
+    /// files instead. Also returns a description of each loss in those.
+    fn replay_furthest(
+        &mut self,
+        member: &StoppedMember,
+        mut intact: LoadedState,
+    ) -> io::Result<(LoadedState, Vec<String>)> {
+        self.drop_replaced(&intact.applied_state);
+        while let Some(entry) = self.take_next(&intact.applied_state) {
+            replay::entry(entry, &intact.store, &mut intact.applied_state, &member.files)?;
+        }
+        let Some((damaged, mut losses)) = damaged_files::load(member, intact.applied_state.index())? else {
+            return Ok((intact, Vec::new()));
+        };
+        drop(intact);
+        let LoadedState { store, mut applied_state } = damaged;
+        self.drop_replaced(&applied_state);
+        while let Some(entry) = self.take_next(&applied_state) {
+            losses.observe(&entry, &applied_state)?;
+            replay::entry(entry, &store, &mut applied_state, &member.files)?;
+        }
+        let (store, lost_records) = losses.remove_from(store, member)?;
+        Ok((LoadedState { store, applied_state }, lost_records))
+    }
+
+    /// Takes the entry that follows `applied_state`, if it is there and certain to belong to the log.
+    fn take_next(&mut self, applied_state: &AppliedState) -> Option<LogEntry> {
+        let index = next_index(applied_state);
+        let entry = self.wal.entries.get(&index)?;
+        let is_doubtful = self.doubtful.iter().any(|range| range.contains(&index));
+        if is_doubtful && !commits_alone(self.member_id, applied_state, entry) {
+            return None;
+        }
+        self.wal.entries.remove(&index)
+    }
+
+    /// Terms never decrease in a Raft log, so a later leader has replaced the entries of earlier terms.
+    fn drop_replaced(&mut self, applied_state: &AppliedState) {
+        let term = applied_state.log_id.map_or(0, |id| id.leader_id.term);
+        self.wal.entries.retain(|_, entry| entry.term >= term);
+    }
+
+    /// Returns the first and the last index of the entries from `first` on that are known to have existed.
+    fn lost_from(&self, first: u64) -> Option<(u64, u64)> {
+        let last = *self.wal.entries.keys().chain(&self.wal.undecryptable).chain(&self.synced).max()?;
+        (last >= first).then_some((first, last))
+    }
+
+    fn is_end_known(&self) -> bool {
+        let SalvageResult { corruption, has_unreadable_tail, last_index, .. } = &self.wal;
+        self.synced.is_some() && !has_unreadable_tail && (corruption.is_empty() || *last_index >= self.synced)
+    }
 }
 
 /// Returns true if the member is the only voter for `entry`, which follows `applied_state`. No other

@@ -183,7 +183,10 @@ impl Startup<'_> {
         let Self { config, disk, dial, environment } = self;
         let Some(cause) = Cause::of(&error).filter(|_| self_heal::may_rejoin(config)) else { return Err(error) };
         let applicant = Applicant::with_old_data(config, disk.clone(), dial.clone(), environment.random());
-        if serve_applicant(&applicant, applicant.replace(cause)).await?? { Ok(()) } else { Err(error) }
+        match serve_applicant(&applicant, applicant.replace(cause)).await?? {
+            self_heal::Replacement::StartOver => Ok(()),
+            self_heal::Replacement::Removed => Err(error),
+        }
     }
 
     /// Starts Raft and the autopilot. The caller must then serve the peer port.

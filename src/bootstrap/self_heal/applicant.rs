@@ -61,6 +61,15 @@ struct Progress {
     needs: String,
 }
 
+/// The end of [`Applicant::replace`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Replacement {
+    /// The old data is quarantined, or the directories have changed. The caller must start over.
+    StartOver,
+    /// An operator has removed the member. Its data is unchanged.
+    Removed,
+}
+
 /// The result of probing all known members once.
 #[derive(Default)]
 struct Survey {
@@ -98,10 +107,14 @@ impl Applicant {
             && (config.autopilot.spare || config.initial_cluster_state == ClusterState::New);
         match stage {
             // No peer has seen a record stored here, so the member can decide again.
-            Some(Stage::Empty { token, .. }) if may_bootstrap => (applicant.token, applicant.is_empty) = (token, true),
+            Some(Stage::Empty { token, .. }) if may_bootstrap => {
+                applicant.token = token;
+                applicant.is_empty = true;
+            }
             None if may_bootstrap => {
                 applicant.dir.set_stage(&Stage::Empty { token: applicant.token, founders: Vec::new() })?;
-                (applicant.fingerprint, applicant.is_empty) = (applicant.dir.volumes().fingerprint(), true);
+                applicant.fingerprint = applicant.dir.volumes().fingerprint();
+                applicant.is_empty = true;
                 if applicant.dir.has_member()? {
                     return Ok(None);
                 }
@@ -176,43 +189,42 @@ impl Applicant {
     }
 
     /// Waits until the cluster admits the member from [`Applicant::with_old_data`], and quarantines
-    /// its data, or until its directories change. Returns true if the caller must start over, and
-    /// false, with the data unchanged, if an operator has removed the member.
+    /// its data, or until its directories change.
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub async fn replace(&self, cause: Cause) -> Result<bool, Error> {
+    pub async fn replace(&self, cause: Cause) -> Result<Replacement, Error> {
         // The volume may have been mounted between the failed start and the fingerprint.
         if cause == Cause::Incomplete && self.missing_files().is_none() {
             sleep(PROBE_INTERVAL).await;
-            return Ok(true);
+            return Ok(Replacement::StartOver);
         }
-        let is_admitted = loop {
+        let replacement = loop {
             if cause == Cause::StateLost && self.has_listened(JOIN_TURN) {
-                return Ok(true);
+                return Ok(Replacement::StartOver);
             }
             let survey = self.survey().await;
             if self.have_dirs_changed().await {
-                return Ok(true);
+                return Ok(Replacement::StartOver);
             }
             if let Some(reason) = self.obstacle()? {
                 self.wait(&survey, reason).await;
                 continue;
             }
             match self.join(&survey).await {
-                Ok(_) => break true,
+                Ok(_) => break Replacement::StartOver,
                 Err(Refusal { reason, is_final: true }) => {
                     tracing::warn!(reason, "the cluster does not readmit this member");
-                    break false;
+                    break Replacement::Removed;
                 }
                 Err(Refusal { reason, .. }) => self.wait(&survey, reason).await,
             }
         };
         self.progress.lock().is_finished = true;
-        if is_admitted && !self.have_dirs_changed().await {
+        if replacement == Replacement::StartOver && !self.have_dirs_changed().await {
             quarantine(&self.dir)?;
         }
-        Ok(is_admitted)
+        Ok(replacement)
     }
 
     /// Returns the reason why the old data must stay in place, whatever the cluster says.

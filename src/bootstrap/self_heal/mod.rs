@@ -62,7 +62,7 @@ use crate::storage::data_dir::{self, DataDir, Lifecycle, Stage};
 use crate::storage::fs::Disk;
 use crate::storage::wal;
 
-pub use applicant::Applicant;
+pub use applicant::{Applicant, Replacement};
 pub use responder::{WAITING, serve_during};
 
 /// Finishes an interrupted quarantine. Call this before anything else reads the data directory.

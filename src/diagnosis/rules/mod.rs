@@ -1,6 +1,8 @@
 //! The diagnostic rules of `kelson explain`. Each rule examines data already collected from the
 //! members and reports findings with a suggested fix. This module sends no requests.
 
+mod availability;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
@@ -8,9 +10,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::cluster::{
-    Cluster, FROZEN, MemberStatus, NO_LEADER_ADVICE, Sample, WRONG_MEMBER, is_etcd, previous_sample, quota_usage,
-};
+use self::availability::check_availability;
+use super::cluster::{Cluster, FROZEN, MemberStatus, Sample, is_etcd, previous_sample, quota_usage};
 use super::encryption;
 use crate::base::clock::Clock;
 use crate::base::printable::{MESSAGE_CHARS_MAX, format_millis, plural, printable, shell_quote};
@@ -178,131 +179,6 @@ fn diagnose(cluster: &Cluster, previous: &[Cluster], reports: &BTreeMap<String, 
         }
     }
     findings.0
-}
-
-/// Reports unreachable members and their effect on the quorum. Returns true if it is lost.
-fn check_availability(cluster: &Cluster, findings: &mut Findings) -> bool {
-    let first_finding = findings.0.len();
-    let voters: Vec<_> =
-        cluster.members.iter().filter(|entry| !entry.member.is_learner && entry.member.id != 0).collect();
-    let reachable = voters.iter().filter(|entry| entry.is_running()).count();
-    let quorum = voters.len() / 2 + 1;
-    // A leader steps down without a quorum, so a leader implies one even if this client cannot
-    // reach it.
-    let has_leader = cluster.leader().is_some();
-    // Membership changes need a quorum.
-    let can_reconfigure = reachable >= quorum || has_leader;
-    for entry @ MemberStatus { member, sample, endpoint, .. } in
-        cluster.members.iter().filter(|entry| entry.sample.is_err())
-    {
-        let (id, reason) = (member.id, sample.as_ref().err().cloned().unwrap_or_default());
-        if let Some(advice) = entry.authentication_advice() {
-            findings.problem(format!("authentication required by {}: {reason}", entry.name()), advice);
-            continue;
-        }
-        let self_heals =
-            cluster.autopilot.as_ref().and_then(|report| report.member(id)).is_some_and(|member| member.self_heal);
-        match member {
-            _ if entry.cannot_check_login() => {
-                findings.problem(format!("{}: {reason}", entry.name()), NO_LEADER_ADVICE)
-            }
-            _ if entry.is_waiting() => findings.problem(
-                format!("{} is {reason}", entry.name()),
-                "Leave it running. It retries until it is admitted or its files are back",
-            ),
-            _ if reason.contains("certificate has expired") || reason.contains("expired certificate") => findings
-                .problem(
-                    format!("{endpoint}: {reason}"),
-                    "Check the clocks, and renew the expired certificate: the member's, this client's or their CA's. \
-                 The member reloads its files",
-                ),
-            _ if id == 0 && reason.contains("Connection refused") => findings.problem(
-                reason,
-                "Nothing is listening at this address. Start a member, or pass its client address: kelson explain \
-                 HOST:PORT. A member that has restarted serves only once it has a quorum",
-            ),
-            _ if id == 0 => findings.problem(
-                format!("{endpoint}: {reason}"),
-                "Check that a member is running at this address. For TLS, prefix the address with https:// and \
-                 pass --cacert, --cert and --key. A member that has restarted closes connections until it has a quorum",
-            ),
-            _ if reason.starts_with(WRONG_MEMBER) => findings.problem(
-                format!("clients cannot reach {} at its advertised URL: {reason}", entry.name()),
-                "Set its --advertise-client-urls to an address that is unique to it and reachable by clients",
-            ),
-            _ if self_heals => findings.problem(
-                format!("{} is not responding: {reason}", entry.name()),
-                "Restart it with the same flags and check its log. If its data is lost, it rejoins by itself while the \
-                 other members have a quorum",
-            ),
-            _ if member.name.is_empty() => {
-                let mut advice = "Start it with --initial-cluster-state=existing".to_owned();
-                if can_reconfigure {
-                    advice += &format!(", or remove it: kelson ctl member remove {id:x}");
-                }
-                findings.problem(format!("member {id:x} was added and has never started"), advice);
-            }
-            _ => {
-                let mut advice = "Restart it and check its log".to_owned();
-                if can_reconfigure {
-                    // Replace a learner with a learner, because another voter could raise the
-                    // quorum.
-                    let learner = if member.is_learner { "--learner " } else { "" };
-                    advice += &format!(
-                        ". If its machine is permanently lost: kelson ctl member remove {id:x}, then kelson ctl \
-                         member add {} {learner}--peer-urls {}",
-                        shell_quote(&member.name),
-                        shell_quote(&member.peer_ur_ls.join(","))
-                    );
-                }
-                findings.problem(format!("{} is not responding: {reason}", entry.name()), advice);
-            }
-        }
-    }
-    for entry in cluster.members.iter().filter(|entry| entry.member.id == 0 && entry.sample.is_ok()) {
-        findings.hint(
-            format!("{} did not return a member list, so no other members were checked", entry.name()),
-            "Pass the endpoint of a voting member",
-        );
-    }
-    if !voters.is_empty() && reachable < quorum && has_leader {
-        findings.hint(
-            format!(
-                "only {reachable} of {} voters responded, but there is a leader, so more are running",
-                voters.len()
-            ),
-            "Run this command from a host that can reach the advertised client URLs of all members",
-        );
-    } else if !voters.is_empty() && reachable < quorum {
-        // The outage is one problem. The findings on its members are the steps to end it.
-        findings.0[first_finding..].iter_mut().for_each(|finding| finding.is_problem = false);
-        findings.problem(
-            format!(
-                "only {reachable} of {} voters responded, and the quorum is {quorum}: writes are unavailable",
-                voters.len()
-            ),
-            quorum_advice(&voters, quorum),
-        );
-    } else if reachable < voters.len() && reachable == quorum {
-        findings.problem("one more member failure will stop all writes", "Bring the unreachable members back first");
-    } else if voters.len() > 1 && voters.len() % 2 == 0 {
-        findings.hint(
-            format!("{} voters tolerate no more failures than {}", voters.len(), voters.len() - 1),
-            "Use an odd number of voters: kelson ctl member add, or kelson ctl member remove",
-        );
-    }
-    !voters.is_empty() && !can_reconfigure
-}
-
-/// Returns the way back to a quorum. Starting members does not help once too many are wiped.
-fn quorum_advice(voters: &[&MemberStatus], quorum: usize) -> &'static str {
-    if voters.iter().filter(|entry| !entry.is_waiting()).count() >= quorum {
-        return "Start the other members. If they are lost, replace them and start every member with \
-                --restore-from=survivor, which can lose recent writes";
-    }
-    "Too many voters have lost their data for an automatic repair. Reattach their disks if they still exist. \
-     Otherwise start every member with --restore-from=survivor, or with a backup as the source; both can lose recent \
-     writes"
 }
 
 /// Reports the repairs and features that are waiting.

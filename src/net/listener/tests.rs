@@ -1,20 +1,26 @@
 //! Tests of the listener: TLS client identity, connection limits, timeouts and cancellation.
 
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
+use http::{Request, Response};
+use hyper::body::Incoming;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use test_support::authority::Authority;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tonic::body::Body;
 
+use super::connection::{PEER_FRAME_BYTES_MAX, PEER_STREAM_WINDOW_BYTES};
 use super::*;
 use crate::api::grpc::limits::response_budget::ResponseBudget;
+use crate::api::router::ResponseFuture;
 use crate::config::{Address, Config, TlsConfig, Url};
 use crate::net::authority_filter::PREFACE;
 use crate::net::io_threads::ACCEPT_BATCH;
 use crate::net::socket::bind;
 use crate::raft::transport::connect_from;
+use crate::tls::Encrypted;
 
 /// Responds with the TLS state and certificate name of the connection.
 struct EchoIdentity;
