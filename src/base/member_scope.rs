@@ -12,7 +12,7 @@ use std::cell::RefCell;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::{io, thread};
 
 use futures_util::FutureExt;
@@ -20,6 +20,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::Notify;
 use tracing::Dispatch;
 
+use super::charge::Account;
 use super::read_queue::{ReadKind, ReadQueue};
 
 /// The state of code outside any scope.
@@ -62,7 +63,7 @@ pub(super) struct Memory {
     pub hot_bytes: AtomicU64,
     pub is_granted: AtomicBool,
     pub is_tight: AtomicBool,
-    pub reader_bytes: AtomicU64,
+    pub readers: LazyLock<Account>,
     pub shortage: Notify,
 }
 
@@ -73,7 +74,7 @@ impl State {
             hot_bytes: AtomicU64::new(0),
             is_granted: AtomicBool::new(false),
             is_tight: AtomicBool::new(false),
-            reader_bytes: AtomicU64::new(0),
+            readers: LazyLock::new(Account::default),
             shortage: Notify::const_new(),
         };
         let read_queues = [ReadQueue::new(), ReadQueue::new()];

@@ -8,6 +8,7 @@
 
 use std::sync::atomic::Ordering;
 
+use super::charge::Charge;
 use super::member_scope::{self, MemberScope};
 
 const MIB: u64 = 1 << 20;
@@ -158,32 +159,15 @@ pub fn cache_bytes_max() -> usize {
     if is_tight() { TIGHT_CACHE.bytes() } else { usize::MAX }
 }
 
-/// Memory that a reader takes from the [`RESERVE`] until this is dropped. It does not count toward
-/// rejecting writes.
-#[must_use]
-pub struct ReaderBytes {
-    scope: MemberScope,
-    bytes: u64,
+/// Charges memory that a reader of the current member takes from the [`RESERVE`]. It does not count
+/// toward rejecting writes.
+pub fn charge_reader(bytes: usize) -> Charge {
+    member_scope::with(|scope| scope.memory().readers.charge(bytes))
 }
 
-impl ReaderBytes {
-    /// Records `bytes` for the current member.
-    pub fn new(bytes: usize) -> Self {
-        let scope = MemberScope::current();
-        scope.memory().reader_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        Self { scope, bytes: bytes as u64 }
-    }
-
-    /// Returns the sum over the current member's readers.
-    pub fn total() -> u64 {
-        member_scope::with(|scope| scope.memory().reader_bytes.load(Ordering::Relaxed))
-    }
-}
-
-impl Drop for ReaderBytes {
-    fn drop(&mut self) {
-        self.scope.memory().reader_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
+/// Returns the sum of the current member's [`charge_reader`]s.
+pub fn reader_bytes() -> u64 {
+    member_scope::with(|scope| scope.memory().readers.bytes()) as u64
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //! OS-specific calls, request batching and the mutants that the test harness injects.
 
 pub mod blocking;
+pub mod charge;
 pub mod chunk_reader;
 pub mod clock;
 pub mod dns;

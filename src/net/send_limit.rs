@@ -28,8 +28,9 @@ use tokio::sync::Notify;
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::api::grpc::limits::response_budget::{Charge, ResponseBudget};
+use crate::api::grpc::limits::response_budget::ResponseBudget;
 use crate::api::grpc::limits::slow_client::PROGRESS_BYTES_MIN;
+use crate::base::charge::Charge;
 use crate::base::memory_budget;
 
 /// A stream that holds this much waits until all of it is written. That is two frames of a large

@@ -7,10 +7,11 @@ use crate::{expect_none, locations, paths};
 const NONDETERMINISTIC: [&str; 7] = ["std::time", "tokio", "getrandom", "HashMap", "HashSet", "std::thread", "std::fs"];
 
 /// The modules that `state` may use. Its only I/O is that of the data files, which hold its records.
-const STATE_DEPENDENCIES: [&[&str]; 7] = [
+const STATE_DEPENDENCIES: [&[&str]; 8] = [
     &["state"],
     &["config"],
     &["proto"],
+    &["base", "charge"],
     &["storage", "data_file"],
     &["base", "member_scope"],
     &["base", "memory_budget"],

@@ -24,6 +24,7 @@ use tonic::codegen::StdError;
 
 use crate::api::grpc::limits::request_budget::{RequestBudget, Reservation};
 use crate::api::middleware::message_count::MessageCounter;
+use crate::base::charge::{Account, Charge};
 
 /// The bidirectional streaming methods.
 pub const BIDI_METHODS: [&str; 3] = [
@@ -61,15 +62,15 @@ struct Shared {
     /// Bytes received since the last scan. Written only by the connection's task.
     received_bytes: AtomicUsize,
     /// Bytes that are buffered or belong to an incomplete message.
-    held_bytes: AtomicUsize,
+    held: Account,
     // One buffer per open stream. Locked when a stream opens or closes, and for a scan.
     buffers: Mutex<Slab<Arc<dyn BufferUnread>>>,
 }
 
 /// A [`StreamBuffer`] with its body type erased.
 trait BufferUnread: Send + Sync {
-    /// Moves the available data out of `h2` and updates `held_bytes`.
-    fn buffer_unread(&self, held_bytes: &AtomicUsize);
+    /// Moves the available data out of `h2`, and charges it.
+    fn buffer_unread(&self);
 }
 
 type NextFrame = Option<Result<Frame<Bytes>, StdError>>;
@@ -86,8 +87,8 @@ struct StreamBuffer<B> {
     waker: Waker,
     /// Tracks message boundaries in the data returned so far.
     messages: MessageCounter,
-    /// This stream's contribution to [`Shared::held_bytes`].
-    held_bytes: usize,
+    /// This stream's contribution to [`Shared::held`].
+    charge: Charge,
 }
 
 /// The request body that the service reads.
@@ -115,7 +116,7 @@ impl RecvBacklog {
         if shared.received_bytes.load(Relaxed) >= SCAN_BYTES {
             shared.scan();
         }
-        let held_bytes = shared.held_bytes.load(Relaxed);
+        let held_bytes = shared.held.bytes();
         if held_bytes < SCAN_BYTES {
             self.reservation = None;
             return Poll::Pending;
@@ -132,7 +133,7 @@ impl Shared {
         let streams = self.buffers.lock();
         if self.received_bytes.load(Relaxed) >= streams.len() * SCAN_BYTES_PER_STREAM {
             self.received_bytes.store(0, Relaxed);
-            streams.iter().for_each(|(_, buffer)| buffer.buffer_unread(&self.held_bytes));
+            streams.iter().for_each(|(_, buffer)| buffer.buffer_unread());
         }
     }
 }
@@ -156,7 +157,7 @@ impl StreamSet {
             end: None,
             waker: Waker::noop().clone(),
             messages: MessageCounter::default(),
-            held_bytes: 0,
+            charge: self.0.held.charge(0),
         }));
         let key = self.0.buffers.lock().insert(buffer.clone());
         Body::new(TrackedBody { buffer, key, streams: self })
@@ -215,15 +216,10 @@ impl<B> StreamBuffer<B> {
         }
     }
 
-    /// Updates this stream's contribution to `total`.
-    fn update_total(&mut self, total: &AtomicUsize) {
+    /// Charges what this stream holds now.
+    fn update_charge(&mut self) {
         let h2_bytes = if self.buffered_bytes < BUFFERED_BYTES_MAX { 0 } else { BUFFERED_BYTES_MAX };
-        let held_bytes = self.buffered_bytes + h2_bytes + self.messages.partial_bytes();
-        if held_bytes != self.held_bytes {
-            // If the contribution shrank, the addition wraps around to a subtraction.
-            total.fetch_add(held_bytes.wrapping_sub(self.held_bytes), Relaxed);
-            self.held_bytes = held_bytes;
-        }
+        self.charge.resize(self.buffered_bytes + h2_bytes + self.messages.partial_bytes());
     }
 }
 
@@ -231,10 +227,10 @@ impl<B> BufferUnread for Mutex<StreamBuffer<B>>
 where
     B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Send + Unpin,
 {
-    fn buffer_unread(&self, held_bytes: &AtomicUsize) {
+    fn buffer_unread(&self) {
         let mut buffer = self.lock();
         buffer.fill();
-        buffer.update_total(held_bytes);
+        buffer.update_charge();
     }
 }
 
@@ -242,7 +238,6 @@ impl<B> Drop for TrackedBody<B> {
     fn drop(&mut self) {
         let buffer = self.streams.0.buffers.lock().remove(self.key);
         drop(buffer);
-        self.streams.0.held_bytes.fetch_sub(self.buffer.lock().held_bytes, Relaxed);
     }
 }
 
@@ -256,7 +251,7 @@ where
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<NextFrame> {
         let mut buffer = self.buffer.lock();
         let polled = buffer.poll_next(cx);
-        buffer.update_total(&self.streams.0.held_bytes);
+        buffer.update_charge();
         polled
     }
 

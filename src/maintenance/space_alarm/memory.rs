@@ -10,7 +10,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use crate::base::memory_budget::{self, ReaderBytes};
+use crate::base::memory_budget;
 use crate::base::{blocking, member_scope, os};
 use crate::raft::Node;
 use crate::state::Eviction;
@@ -133,7 +133,8 @@ impl MemoryGuard {
         let member_bytes = is_estimated.then(|| metrics.accounted_bytes());
         let process_bytes = used_bytes().or(member_bytes)?;
         self.peak_bytes = node.store().peak_bytes();
-        let shortage = self.assess(process_bytes, member_bytes, || ReaderBytes::total() + metrics.response_bytes());
+        let shortage =
+            self.assess(process_bytes, member_bytes, || memory_budget::reader_bytes() + metrics.response_bytes());
         self.reclaim(node, refreshes);
         // The shortage would never end if it stopped the write that lets a compaction drop deleted keys.
         let fits_a_write =
@@ -153,7 +154,7 @@ impl MemoryGuard {
             return 0;
         }
         let bytes = (self.spare_bytes / 3).max(memory_budget::FLUSH.bytes() as u64);
-        if ReaderBytes::total() > 0 { bytes / PINNED_COST_FACTOR } else { bytes }
+        if memory_budget::reader_bytes() > 0 { bytes / PINNED_COST_FACTOR } else { bytes }
     }
 
     /// Returns true if there is a shortage that [`MemoryGuard::poll`] does not report yet.

@@ -25,8 +25,8 @@ use super::{ConnContext, ConnFuture, Options, Stream};
 use crate::api::gateway::websocket::UpgradeSlot;
 use crate::api::grpc::limits::response_budget::ResponseBudget;
 use crate::api::grpc::limits::slow_client::SLOW_CLIENT_TIMEOUT;
-use crate::api::middleware::conn_stats::{Counts, Registration};
-use crate::api::middleware::recv_backlog::{BIDI_METHODS, RecvBacklog, Streams};
+use crate::api::middleware::conn_stats::{ConnCounters, Registration};
+use crate::api::middleware::recv_backlog::{BIDI_METHODS, RecvBacklog, StreamSet};
 use crate::api::router::{Handler, ResponseFuture};
 use crate::config::tls::Side;
 use crate::net::authority_filter::AuthorityFilter;
@@ -35,7 +35,7 @@ use crate::net::header_timeout::HeaderTimer;
 use crate::net::io_threads::ConnExecutor;
 use crate::net::overflow::{self, Slot};
 use crate::net::ping_policy::{self, PingPolicy};
-use crate::net::send_limit::{LimitedBody, Monitor, SendLimit};
+use crate::net::send_limit::{LimitedBody, SendLimit, SendMonitor};
 use crate::net::write_coalesce::{CoalescingSocket, TrafficCounters};
 use crate::raft::transport::connection::progress::{self, ReceivedBytes};
 use crate::tls::{ClientIdentity, Encrypted};
@@ -234,7 +234,7 @@ struct Limits {
     is_established: Arc<AtomicBool>,
     too_many_pings: Option<Arc<AtomicBool>>,
     response_budget: ResponseBudget,
-    monitor: Monitor,
+    monitor: SendMonitor,
     /// Resolves if the client stops reading. Only set once that matters.
     slow_client: Option<BoxFuture<'static, ()>>,
     /// Peer connections are exempt from this limit.
@@ -244,7 +244,7 @@ struct Limits {
 impl Limits {
     fn new(
         options: &Options,
-        monitor: Monitor,
+        monitor: SendMonitor,
         is_established: Arc<AtomicBool>,
         too_many_pings: Option<Arc<AtomicBool>>,
     ) -> Self {
@@ -288,10 +288,10 @@ struct Requests {
     encrypted: Option<Option<ClientIdentity>>,
     handler: Arc<dyn Handler>,
     executor: ConnExecutor,
-    counts: Option<Arc<Counts>>,
+    counts: Option<Arc<ConnCounters>>,
     upgrade_slot: UpgradeSlot,
     received_bytes: Option<ReceivedBytes>,
-    streams: Option<Streams>,
+    streams: Option<StreamSet>,
     send_limit: SendLimit,
     /// The slot of a connection beyond the limit, and the flag of [`Closing`].
     overflow: Option<(Arc<Slot>, Arc<AtomicBool>)>,
@@ -331,7 +331,7 @@ impl Requests {
         }
     }
 
-    /// Counts `request`, and attaches what its handler needs to know about the connection.
+    /// ConnCounters `request`, and attaches what its handler needs to know about the connection.
     fn annotate(&self, request: &mut Request<Incoming>) {
         if let Some(identity) = &self.encrypted {
             request.extensions_mut().insert(Encrypted);

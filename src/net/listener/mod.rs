@@ -20,6 +20,7 @@ use tokio::sync::watch as channel;
 
 use self::connection::serve;
 pub use self::connection::{HEADER_BYTES_MAX, PENDING_RESETS_MAX};
+use super::cancellation;
 use super::conn_limit::ConnLimit;
 use super::io_threads::{ConnExecutor, IoThreads};
 use super::overflow::{self, Slot};

@@ -8,7 +8,7 @@
 use std::ops::Range;
 
 use super::key_index::{Entry, KeyIndex};
-use crate::base::memory_budget::{self, ReaderBytes};
+use crate::base::memory_budget;
 use crate::base::tunable::Tunable;
 use crate::proto::{Revision, Version};
 
@@ -39,7 +39,7 @@ pub fn iter_by_revision<F: Fn(Version) -> bool>(
     select: impl Fn(Entry<'_>) -> F,
 ) -> impl Iterator<Item = Version> {
     let (runs, versions_per_run) = plan_runs(index);
-    let reader_bytes = ReaderBytes::new(versions_per_run * size_of::<Version>());
+    let reader_bytes = memory_budget::charge_reader(versions_per_run * size_of::<Version>());
     runs.into_iter().flat_map(move |revisions| {
         // The iterator owns the charge.
         let _charge = &reader_bytes;

@@ -8,7 +8,8 @@ use std::io;
 
 use super::Store;
 use super::scan::Scan;
-use crate::base::memory_budget::ReaderBytes;
+use crate::base::charge::Charge;
+use crate::base::memory_budget;
 use crate::proto::{Record, Revision, Version};
 use crate::state::View;
 use crate::state::mvcc::hash::retained_filter;
@@ -54,7 +55,7 @@ pub struct Export {
     omitted: Vec<Vec<u8>>,
     /// The versions after the last file.
     unflushed: RevisionSet,
-    _reader_bytes: ReaderBytes,
+    _reader_bytes: Charge,
 }
 
 /// A sparse bitmap of revisions, because one revision may delete millions of keys.
@@ -112,7 +113,7 @@ impl Export {
     fn new(records: Records, omitted: Vec<Vec<u8>>, unflushed: RevisionSet) -> Self {
         let bitmap_bytes: usize = omitted.iter().map(Vec::len).sum();
         let bytes = records.heap_bytes() as usize + bitmap_bytes;
-        Self { records, omitted, unflushed, _reader_bytes: ReaderBytes::new(bytes) }
+        Self { records, omitted, unflushed, _reader_bytes: memory_budget::charge_reader(bytes) }
     }
 }
 

@@ -8,7 +8,7 @@ use tokio::sync::Semaphore;
 use crate::api::grpc::Error;
 use crate::api::grpc::limits::response_budget::ResponseBudget;
 use crate::base::blocking::{self, Pool};
-use crate::base::memory_budget::{self, ReaderBytes};
+use crate::base::memory_budget;
 use crate::raft;
 use crate::state::{Hold, ReadBudget, Store, View, WaiterToken};
 
@@ -76,7 +76,7 @@ impl ReadContext {
         let budget = ReadBudget::until_cancelled(&cancel_guard);
         let pool = if is_sorted { &self.sorts } else { &self.scans };
         let job = move || {
-            let _sorting = is_sorted.then(|| ReaderBytes::new(memory_budget::RESPONSE_CACHE.bytes()));
+            let _sorting = is_sorted.then(|| memory_budget::charge_reader(memory_budget::RESPONSE_CACHE.bytes()));
             let result = read(&budget);
             // If the caller still waits, a record was unreadable. The client retries on another member.
             if budget.is_exhausted() { Err(raft::Error::Stopped.into()) } else { result }

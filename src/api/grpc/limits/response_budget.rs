@@ -4,12 +4,11 @@
 //! use small frames instead, and `net::send_limit` allows each stream only one.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use tokio::sync::Notify;
 
 use super::response_cache::ResponseCache;
+use crate::base::charge::{Account, Charge};
 use crate::base::memory_budget;
 
 /// The records that a response encodes at once.
@@ -23,10 +22,7 @@ pub struct ResponseBudget(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    bytes_max: usize,
-    bytes: AtomicUsize,
-    /// Notified whenever `bytes` falls below `bytes_max`.
-    below_limit: Notify,
+    account: Account,
     cache: ResponseCache,
 }
 
@@ -41,29 +37,21 @@ impl AsRef<[u8]> for ChargedBytes {
     }
 }
 
-/// One response's share of the budget, released on drop.
-#[derive(Debug)]
-pub struct Charge {
-    shared: Arc<Shared>,
-    bytes: usize,
-}
-
 impl ResponseBudget {
     /// Creates a budget of `bytes_max`.
     pub fn new(bytes_max: usize) -> Self {
         let cache = ResponseCache::new(memory_budget::RESPONSE_CACHE.bytes());
-        Self(Arc::new(Shared { bytes_max, bytes: AtomicUsize::new(0), below_limit: Notify::new(), cache }))
+        Self(Arc::new(Shared { account: Account::new(bytes_max), cache }))
     }
 
     /// Charges `bytes`, even if that exceeds the limit.
     pub fn charge(&self, bytes: usize) -> Charge {
-        self.0.bytes.fetch_add(bytes, Ordering::Relaxed);
-        Charge { shared: self.0.clone(), bytes }
+        self.0.account.charge(bytes)
     }
 
     /// Returns the bytes currently charged.
     pub fn bytes(&self) -> usize {
-        self.0.bytes.load(Ordering::Relaxed)
+        self.0.account.bytes()
     }
 
     /// Charges `bytes` until the result and all its slices are dropped. A connection charges the frames
@@ -85,39 +73,22 @@ impl ResponseBudget {
     /// Returns true if a frame of `bytes` is affordable, although it exceeds [`Self::frame_bytes`]. Such
     /// frames get half of the budget, so that a few of them cannot shrink those of other clients.
     pub fn has_room_for(&self, bytes: usize) -> bool {
-        self.bytes().saturating_add(bytes) <= self.0.bytes_max / 2
+        self.bytes().saturating_add(bytes) <= self.0.account.bytes_max() / 2
     }
 
     /// Returns true if responses hold enough to matter in a memory shortage: a quarter of the budget.
     pub fn is_significant(&self) -> bool {
-        self.bytes() >= self.0.bytes_max / 4
+        self.bytes() >= self.0.account.bytes_max() / 4
     }
 
     /// Returns true if the budget is exhausted.
     pub fn is_full(&self) -> bool {
-        self.bytes() >= self.0.bytes_max
+        self.0.account.is_full()
     }
 
     /// Waits until usage is below the limit.
     pub async fn wait_for_capacity(&self) {
-        loop {
-            let notified = self.0.below_limit.notified();
-            tokio::pin!(notified);
-            notified.as_mut().enable();
-            if !self.is_full() {
-                return;
-            }
-            notified.await;
-        }
-    }
-}
-
-impl Drop for Charge {
-    fn drop(&mut self) {
-        let before = self.shared.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-        if before >= self.shared.bytes_max && before - self.bytes < self.shared.bytes_max {
-            self.shared.below_limit.notify_waiters();
-        }
+        self.0.account.wait_for_capacity().await;
     }
 }
 

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use crate::api::middleware::gzip;
 use crate::api::middleware::response_body::PREFIX_BYTES;
 use crate::api::middleware::slow_log::format_timestamp;
 use crate::api::router::format_remote_addr;
+use crate::base::charge::{Account, Charge};
 use crate::base::clock::Clock;
 use crate::base::log_backlog::Unwritten;
 use crate::base::memory_budget;
@@ -33,7 +34,7 @@ const CAPTURE_BYTES_MIN: usize = 2048;
 #[derive(Default)]
 pub struct Backlog {
     /// Bytes captured from calls in flight and from queued entries.
-    captured_bytes: AtomicUsize,
+    captured: Account,
     /// Dropped entries that have not been reported in the log yet.
     pub dropped: AtomicU64,
 }
@@ -66,36 +67,30 @@ pub struct CapturedMessage {
     bytes: Vec<u8>,
     /// Once set, nothing more is appended, so that the copy has no gaps.
     is_truncated: bool,
-    backlog: Arc<Backlog>,
+    charge: Charge,
 }
 
 impl CapturedMessage {
     /// Creates an empty capture.
-    pub fn new(backlog: &Arc<Backlog>) -> Self {
-        Self { bytes: Vec::new(), is_truncated: false, backlog: backlog.clone() }
+    pub fn new(backlog: &Backlog) -> Self {
+        Self { bytes: Vec::new(), is_truncated: false, charge: backlog.captured.charge(0) }
     }
 
     /// Appends `part`, up to a total of `bytes_max`. While the audit log is over its memory budget,
     /// the limit is at most `CAPTURE_BYTES_MIN`.
     pub fn push(&mut self, part: &[u8], bytes_max: usize) {
-        let is_over_budget = self.backlog.captured_bytes.load(Ordering::Relaxed) > memory_budget::AUDIT.bytes();
+        let is_over_budget = self.charge.account().bytes() > memory_budget::AUDIT.bytes();
         let bytes_max = if is_over_budget { bytes_max.min(CAPTURE_BYTES_MIN) } else { bytes_max };
         let capacity = if self.is_truncated { 0 } else { bytes_max.saturating_sub(self.bytes.len()) };
         let kept = &part[..part.len().min(capacity)];
         self.is_truncated |= kept.len() < part.len();
-        self.backlog.captured_bytes.fetch_add(kept.len(), Ordering::Relaxed);
         self.bytes.extend_from_slice(kept);
+        self.charge.resize(self.bytes.len());
     }
 
     /// Returns the captured bytes.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
-    }
-}
-
-impl Drop for CapturedMessage {
-    fn drop(&mut self) {
-        self.backlog.captured_bytes.fetch_sub(self.bytes.len(), Ordering::Relaxed);
     }
 }
 
@@ -294,7 +289,7 @@ mod tests {
     fn key_is_logged_when_over_the_memory_budget() {
         let mut writer = writer(&FakeDisk::default(), "prefix=crown", 1);
         let backlog = writer.backlog.clone();
-        let captured_bytes = || backlog.captured_bytes.load(Ordering::Relaxed);
+        let captured_bytes = || backlog.captured.bytes();
         let mut partial = CapturedMessage::new(&backlog);
         partial.push(&vec![0; memory_budget::AUDIT.bytes() + 1], usize::MAX);
         assert_eq!(captured_bytes(), memory_budget::AUDIT.bytes() + 1, "partial messages are counted");

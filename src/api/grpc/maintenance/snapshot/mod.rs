@@ -244,7 +244,7 @@ impl SharedExport {
 
 /// Writes an export and publishes its progress to the readers.
 fn write_export(fill: FillFn, spool: spool::Writer, progress: watch::Sender<Result<Progress, String>>) {
-    let _chunks = memory_budget::ReaderBytes::new(memory_budget::SNAPSHOT_CHUNKS.bytes());
+    let _chunks = memory_budget::charge_reader(memory_budget::SNAPSHOT_CHUNKS.bytes());
     let sink = Arc::new(Mutex::new(Sink { spool, hash: Context::new(&SHA256), progress }));
     let filled = fill(Box::new(SharedSink(sink.clone())));
     let Sink { spool, hash, progress } = &mut *sink.lock();
