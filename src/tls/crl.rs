@@ -7,7 +7,8 @@ use rustls::pki_types::CertificateRevocationListDer;
 use rustls::pki_types::pem::PemObject;
 
 use super::x509::Certificate;
-use super::x509::der::{GENERALIZED_TIME, INTEGER, Reader, SEQUENCE, UTC_TIME, constructed};
+use super::x509::schema::{Signed, TbsCertList, decode, first_value};
+use crate::config::text::decode_lines;
 
 /// Revoked serial numbers. As in etcd, the CRL's issuer, signature and dates are not checked.
 #[derive(Debug, Default)]
@@ -19,43 +20,34 @@ pub struct RevocationList {
 impl RevocationList {
     /// Parses one CRL in DER, as etcd does, or several in PEM.
     pub fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let invalid = || "is not a certificate revocation list; expected DER, or PEM with BEGIN X509 CRL".to_owned();
-        // A malformed PEM block is an error here, because skipping it would admit revoked clients.
-        let lists: Vec<CertificateRevocationListDer<'_>> = match Reader(bytes).is_at(SEQUENCE) {
-            true => vec![bytes.into()],
-            false => {
-                let text = crate::config::text::decode_lines(bytes);
-                CertificateRevocationListDer::pem_slice_iter(text.as_bytes())
-                    .collect::<Result<_, _>>()
-                    .map_err(|_| invalid())?
-            }
-        };
-        let mut revoked = Self::default();
-        let is_valid = !lists.is_empty() && lists.iter().all(|list| revoked.add(list).is_some());
-        if is_valid { Ok(revoked) } else { Err(invalid()) }
-    }
-
-    /// Adds the entries of a CertificateList (RFC 5280, section 5.1).
-    fn add(&mut self, der: &[u8]) -> Option<()> {
-        let mut list = Reader(der).sequence()?;
-        let (mut fields, _algorithm, _signature) = (list.sequence()?, list.algorithm()?, list.bits()?);
-        let (_version, _algorithm, _issuer) = (fields.optional(INTEGER)?, fields.algorithm()?, fields.sequence()?);
-        let _this_update = fields.time()?;
-        if fields.is_at(UTC_TIME) || fields.is_at(GENERALIZED_TIME) {
-            let _next_update = fields.time()?;
-        }
-        fields.optional(SEQUENCE)?.unwrap_or_default().each(|entries| {
-            self.serials.insert(magnitude(entries.sequence()?.read(INTEGER)?.0));
-            Some(())
-        })?;
-        let _extensions = fields.optional(constructed(0))?;
-        fields.is_empty().then_some(())
+        let serials = der_serials(bytes).or_else(|| pem_serials(bytes));
+        let serials =
+            serials.ok_or("is not a certificate revocation list; expected DER, or PEM with BEGIN X509 CRL")?;
+        Ok(Self { serials })
     }
 
     /// Returns true if the certificate's serial number is listed.
     pub fn contains(&self, certificate: &Certificate) -> bool {
         self.serials.contains(&certificate.serial)
     }
+}
+
+fn der_serials(der: &[u8]) -> Option<HashSet<Vec<u8>>> {
+    let signed: Signed<'_> = decode(first_value(der)?)?;
+    let list: TbsCertList<'_> = decode(signed.contents.full_data())?;
+    Some(list.revoked.into_iter().flatten().map(|entry| magnitude(entry.serial.as_bytes())).collect())
+}
+
+fn pem_serials(file: &[u8]) -> Option<HashSet<Vec<u8>>> {
+    let text = decode_lines(file);
+    let mut lists = CertificateRevocationListDer::pem_slice_iter(text.as_bytes()).peekable();
+    lists.peek()?;
+    let mut serials = HashSet::new();
+    for list in lists {
+        // A malformed PEM block is an error here, because skipping it would admit revoked clients.
+        serials.extend(der_serials(&list.ok()?)?);
+    }
+    Some(serials)
 }
 
 /// The absolute value of an integer in two's complement, which is what etcd compares.

@@ -6,13 +6,14 @@
 
 use std::sync::Arc;
 
+use asn1::Tlv;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer};
 use rustls::sign::SigningKey;
 
 use super::pem::{self, CERTIFICATE};
-use super::x509::der::{INTEGER, OCTET_STRING, Reader, SEQUENCE};
+use super::x509::schema::{RsaPublicKey, decode_list, first_value};
 use super::x509::{Certificate, PublicKey, SUPPORTED_KEYS};
 
 /// Returns the chain in a certificate file. It is never empty.
@@ -35,14 +36,15 @@ pub fn private_key(file: &[u8], provider: &CryptoProvider) -> Result<(Arc<dyn Si
     let blocks = pem::blocks(file);
     let labeled = blocks.iter().find(|block| block.label == "PRIVATE KEY" || block.label.ends_with(" PRIVATE KEY"));
     // etcd's JWT library takes the first block, whatever its label.
-    let der = labeled.or(blocks.first()).and_then(|block| detect_format(&block.der));
+    let der =
+        labeled.or(blocks.first()).and_then(|block| PrivateKeyDer::try_from(first_value(&block.der)?.to_vec()).ok());
     let Some(der) = der.or_else(|| PrivateKeyDer::from_pem_slice(file).ok()) else {
         return Err(match String::from_utf8_lossy(file).contains("ENCRYPTED") {
             true => "is encrypted; expected a key without a passphrase, as `openssl pkey` writes it".into(),
             false => format!("has no private key ({}); expected PKCS #1, PKCS #8 or SEC 1 in PEM", pem::describe(file)),
         });
     };
-    if let Some((version, public)) = rsa_header(der.secret_der()) {
+    if let Some((version, public)) = rsa_header(&der) {
         public.check_supported().map_err(|key| format!("has {key}"))?;
         if version == 1 {
             return Err("has a multi-prime RSA key; expected a key with two primes".into());
@@ -75,26 +77,18 @@ pub fn public_key(file: &[u8]) -> Result<PublicKey, String> {
     Ok(key)
 }
 
-/// Tells the formats apart by the field after the version. Data after the key is ignored.
-fn detect_format(der: &[u8]) -> Option<PrivateKeyDer<'static>> {
-    let key = Reader(der).encoded()?.to_vec();
-    let mut fields = Reader(der).sequence()?;
-    fields.integer(INTEGER)?;
-    match fields.any()?.0 {
-        INTEGER => Some(PrivateKeyDer::Pkcs1(key.into())),
-        SEQUENCE => Some(PrivateKeyDer::Pkcs8(key.into())),
-        OCTET_STRING => Some(PrivateKeyDer::Sec1(key.into())),
-        _ => None,
-    }
-}
-
-/// The version and public key of an RSA private key in PKCS #1 or PKCS #8.
-fn rsa_header(der: &[u8]) -> Option<(i64, PublicKey)> {
-    let mut fields = Reader(der).sequence()?;
-    let mut version = fields.integer(INTEGER)?;
-    if fields.optional(SEQUENCE)?.is_some() {
-        fields = fields.read(OCTET_STRING)?.sequence()?;
-        version = fields.integer(INTEGER)?;
-    }
-    Some((version, PublicKey::read_rsa(fields)?))
+/// The version and public key of an RSA private key. They explain why the provider rejects it.
+fn rsa_header(key: &PrivateKeyDer<'_>) -> Option<(u8, PublicKey)> {
+    let pkcs1 = match key {
+        // The key follows the version and the algorithm (RFC 5208, section 5).
+        PrivateKeyDer::Pkcs8(key) => decode_list::<Tlv<'_>>(key.secret_pkcs8_der())?.nth(2)?.parse().ok()?,
+        // rustls takes a multi-prime key for SEC 1, because both have version 1.
+        _ => key.secret_der(),
+    };
+    // The private numbers follow these three fields (RFC 8017, appendix A.1.2).
+    let mut fields = decode_list::<Tlv<'_>>(pkcs1)?;
+    let version = fields.next()?.parse().ok()?;
+    let modulus = fields.next()?.parse().ok()?;
+    let exponent = fields.next()?.parse().ok()?;
+    Some((version, PublicKey::from_rsa(&RsaPublicKey { modulus, exponent })?))
 }

@@ -70,6 +70,7 @@ fn errors_name_the_file_its_contents_and_the_expected_form() {
     let block = |label: &str, body: &str| format!("-----BEGIN {label}-----\n{body}\n-----END {label}-----\n");
     for (name, text, reason) in [
         ("peer.key", fixture("rsa-1024.key"), "has an RSA key of 1024 bits, which is too short; expected RSA of 2048"),
+        ("peer.key", fixture("rsa-3-primes.key"), "has a multi-prime RSA key; expected a key with two primes"),
         ("peer.key", fixture("p521.crt"), "has no private key (the first PEM block is \"CERTIFICATE\"); expected"),
         ("peer.key", block("RSA PRIVATE KEY", "Proc-Type: 4,ENCRYPTED\n\nAAAA"), "is encrypted; expected"),
         ("peer.key", block("PRIVATE KEY", "AAAA"), "has a malformed or unsupported private key; expected"),
@@ -82,6 +83,29 @@ fn errors_name_the_file_its_contents_and_the_expected_form() {
         let error = open(&files.config()).map(drop).unwrap_err().to_string();
         assert!(error.starts_with("--peer-") && error.contains(&format!("{name} {reason}")), "{error}");
     }
+}
+
+/// The fixture describes each certificate and names the tool that made it.
+fn unusual_certificates() -> Vec<x509::Certificate> {
+    let chain = key_file::chain(fixture("unusual.crt").as_bytes()).unwrap();
+    chain.iter().map(|der| x509::Certificate::parse(der).unwrap()).collect()
+}
+
+#[test]
+fn unusual_certificates_of_common_tools_are_parsed() {
+    let certificates = unusual_certificates();
+    let names: Vec<_> = certificates.iter().map(|certificate| certificate.common_name.as_str()).collect();
+    assert_eq!(names, ["go", "keytool", "é", "serial", "identifiers"]);
+    for certificate in &certificates {
+        assert_eq!(certificate.verify_signature(&certificate.key), Ok(()), "{}", certificate.common_name);
+    }
+}
+
+#[test]
+fn a_crl_of_version_1_revokes_serial_zero() {
+    let list = RevocationList::parse(fixture("v1.crl").as_bytes()).unwrap();
+    let revoked: Vec<_> = unusual_certificates().iter().map(|certificate| list.contains(certificate)).collect();
+    assert_eq!(revoked, [false, false, true, false, false]);
 }
 
 #[test]

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use super::der::Reader;
-use super::syntax::{DNS, EMAIL, IP, URI, ascii, consists_of, uri_host};
+use super::schema::{GeneralName, decode_list};
+use super::syntax::{consists_of, uri_host};
 
 /// The number of names that an error message lists.
 const LISTED_MAX: usize = 16;
@@ -19,18 +19,18 @@ pub struct AltNames {
 
 impl AltNames {
     /// Parses the extension's value, skipping other types of names.
-    pub fn parse(mut value: Reader<'_>) -> Option<Self> {
+    pub fn parse(value: &[u8]) -> Option<Self> {
         let mut names = Self::default();
-        value.sequence()?.each(|list| {
-            match list.any()? {
-                (DNS, name) => names.dns.push(ascii(name)?.to_owned()),
-                (EMAIL, address) => names.emails.push(ascii(address)?.to_owned()),
-                (URI, uri) => names.uris.push(ascii(uri).filter(|uri| uri_host(uri).is_some())?.to_owned()),
-                (IP, octets) => names.ips.push(ip_address(octets)?),
-                _ => {}
+        for name in decode_list(value)? {
+            match name {
+                GeneralName::Dns(name) => names.dns.push(name.as_str().to_owned()),
+                GeneralName::Email(address) => names.emails.push(address.as_str().to_owned()),
+                GeneralName::Uri(uri) if uri_host(uri.as_str()).is_none() => return None,
+                GeneralName::Uri(uri) => names.uris.push(uri.as_str().to_owned()),
+                GeneralName::Ip(octets) => names.ips.push(ip_address(octets)?),
+                GeneralName::Other(_) => {}
             }
-            Some(())
-        })?;
+        }
         Some(names)
     }
 

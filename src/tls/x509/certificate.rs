@@ -1,11 +1,13 @@
-//! A parsed certificate (RFC 5280, section 4.1), as strict as Go's `x509.ParseCertificate`.
+//! A parsed certificate (RFC 5280, section 4.1), at least as strict as Go's `x509.ParseCertificate`.
 
-use super::der::{INTEGER, Reader, SET, constructed, primitive};
+use asn1::{IA5String, NumericString, ObjectIdentifier, Tlv, Utf8String, oid};
+
 use super::extensions::Extensions;
 use super::key::{PublicKey, SignatureAlgorithm};
-use super::syntax::{ascii, consists_of};
+use super::schema::{Name, Signed, TbsCertificate, Validity, decode, digits, whole_bytes};
+use super::syntax::consists_of;
 
-const COMMON_NAME: &[u8] = b"\x55\x04\x03";
+const COMMON_NAME: ObjectIdentifier = oid!(2, 5, 4, 3);
 
 const UTF8_STRING: u8 = 12;
 const NUMERIC_STRING: u8 = 18;
@@ -20,7 +22,7 @@ pub struct Certificate {
     /// The complete encoding.
     pub der: Vec<u8>,
     /// 1, 2 or 3.
-    pub version: i64,
+    pub version: u8,
     /// Big-endian, without leading zeros.
     pub serial: Vec<u8>,
     /// The encoded name. Names are compared byte for byte.
@@ -53,36 +55,41 @@ impl Certificate {
 
     /// Returns true if `der` has the outer structure of a certificate, whatever its fields contain.
     pub fn has_envelope(der: &[u8]) -> bool {
-        envelope(der).is_some()
+        decode::<Signed<'_>>(der).is_some()
     }
 
     fn parse_fields(der: &[u8]) -> Result<Self, String> {
-        let [signed, algorithm, signature] = envelope(der).ok_or("malformed certificate")?;
-        let mut fields = Reader(signed).sequence().ok_or("malformed tbs certificate")?;
-        let version = read_version(&mut fields).ok_or("invalid version")?;
-        let serial = fields.unsigned().ok_or("malformed or negative serial number")?;
-        if fields.encoded() != Some(algorithm) {
+        let signed: Signed<'_> = decode(der).ok_or("malformed certificate")?;
+        let signature = whole_bytes(&signed.signature).ok_or("malformed signature")?;
+        let fields: TbsCertificate<'_> = decode(signed.contents.full_data()).ok_or("malformed tbs certificate")?;
+        let version = match fields.version.unwrap_or(0) {
+            encoded @ 0..=2 => encoded + 1,
+            _ => return Err("invalid version".into()),
+        };
+        let serial = decode(fields.serial.full_data()).ok_or("malformed or negative serial number")?;
+        if fields.algorithm != signed.algorithm {
             return Err("inner and outer signature algorithm identifiers don't match".into());
         }
-        let (oid, parameters) = Reader(algorithm).algorithm().ok_or("malformed signature algorithm identifier")?;
-        let (issuer, _) = read_name(&mut fields).ok_or("malformed issuer")?;
-        let validity = fields.sequence().and_then(|mut times| Some((times.time()?, times.time()?)));
-        let (not_before, not_after) = validity.ok_or("malformed validity")?;
-        let (subject, common_name) = read_name(&mut fields).ok_or("malformed subject")?;
-        let key = fields.encoded().and_then(PublicKey::from_spki);
+        let algorithm = decode(signed.algorithm.full_data()).ok_or("malformed signature algorithm identifier")?;
+        common_name(fields.issuer).ok_or("malformed issuer")?;
+        let (not_before, not_after) = validity_seconds(fields.validity).ok_or("malformed validity")?;
+        let common_name = common_name(fields.subject).ok_or("malformed subject")?;
+        let key = PublicKey::from_spki(fields.key.full_data());
+        // Go ignores the extensions of earlier versions.
+        let extensions = fields.extensions.filter(|_| version == 3).into_iter().flatten();
         Ok(Self {
             der: der.to_vec(),
             version,
-            serial: serial.to_vec(),
-            issuer,
-            subject,
+            serial: digits(serial).to_vec(),
+            issuer: fields.issuer.full_data().to_vec(),
+            subject: fields.subject.full_data().to_vec(),
             common_name,
             not_before,
             not_after,
             key: key.ok_or("malformed public key or unsupported elliptic curve")?,
-            extensions: Extensions::parse(extension_list(fields, version).ok_or("malformed extensions")?)?,
-            algorithm: SignatureAlgorithm::from_identifier(oid, parameters),
-            signed: signed.to_vec(),
+            extensions: Extensions::parse(extensions)?,
+            algorithm: SignatureAlgorithm::from_identifier(&algorithm),
+            signed: signed.contents.full_data().to_vec(),
             signature: signature.to_vec(),
         })
     }
@@ -103,55 +110,32 @@ impl Certificate {
     }
 }
 
-/// Splits a certificate into the signed part, the algorithm identifier and the signature.
-fn envelope(der: &[u8]) -> Option<[&[u8]; 3]> {
-    let mut input = Reader(der);
-    let mut fields = input.sequence().filter(|_| input.is_empty())?;
-    Some([fields.encoded()?, fields.encoded()?, fields.aligned_bits()?])
+fn validity_seconds(validity: Tlv<'_>) -> Option<(i64, i64)> {
+    let Validity { not_before, not_after } = validity.parse().ok()?;
+    Some((not_before.unix_seconds()?, not_after.unix_seconds()?))
 }
 
-fn read_version(fields: &mut Reader<'_>) -> Option<i64> {
-    let Some(mut field) = fields.optional(constructed(0))? else { return Some(1) };
-    field.integer(INTEGER).filter(|number| (0..=2).contains(number) && field.is_empty()).map(|number| number + 1)
-}
-
-/// Skips the unique identifiers and returns the extensions, which only version 3 has.
-fn extension_list(mut fields: Reader<'_>, version: i64) -> Option<Reader<'_>> {
-    if version >= 2 {
-        fields.optional(primitive(1))?;
-        fields.optional(primitive(2))?;
-    }
-    match version == 3 && fields.is_at(constructed(3)) {
-        true => fields.read(constructed(3))?.sequence(),
-        false => Some(Reader::default()),
-    }
-}
-
-/// Reads a distinguished name, and returns its encoding and its last common name.
-fn read_name(fields: &mut Reader<'_>) -> Option<(Vec<u8>, String)> {
-    let encoded = fields.encoded()?;
+/// The last common name of a distinguished name, or "". Returns `None` if any attribute is malformed.
+fn common_name(name: Tlv<'_>) -> Option<String> {
     let mut common_name = String::new();
-    Reader(encoded).sequence()?.each(|components| {
-        components.read(SET)?.each(|attributes| {
-            let mut attribute = attributes.sequence()?;
-            let (oid, value) = (attribute.oid()?, read_string(&mut attribute)?);
-            if oid == COMMON_NAME {
-                common_name = value;
-            }
-            Some(())
-        })
-    })?;
-    Some((encoded.to_vec(), common_name))
+    for attribute in name.parse::<Name<'_>>().ok()?.flat_map(|component| component.0) {
+        let text = attribute_text(attribute.value)?;
+        if attribute.id.0 == COMMON_NAME {
+            common_name = text;
+        }
+    }
+    Some(common_name)
 }
 
-fn read_string(field: &mut Reader<'_>) -> Option<String> {
-    let (tag, bytes) = field.any()?;
-    let text = match tag {
-        UTF8_STRING => str::from_utf8(bytes).ok(),
-        IA5_STRING => ascii(bytes),
+/// Decodes the string types that Go allows in a name.
+fn attribute_text(value: Tlv<'_>) -> Option<String> {
+    let bytes = value.data();
+    let text = match value.tag().as_u8()? {
+        UTF8_STRING => value.parse::<Utf8String<'_>>().ok()?.as_str(),
+        IA5_STRING => value.parse::<IA5String<'_>>().ok()?.as_str(),
+        NUMERIC_STRING => value.parse::<NumericString<'_>>().ok()?.as_str(),
         // Go allows `*` and `&` beyond the standard's alphabet.
-        PRINTABLE_STRING => ascii(bytes).filter(|text| consists_of(text, " '()+,-./:=?*&")),
-        NUMERIC_STRING => ascii(bytes).filter(|text| text.chars().all(|c| c.is_ascii_digit() || c == ' ')),
+        PRINTABLE_STRING => str::from_utf8(bytes).ok().filter(|text| consists_of(text, " '()+,-./:=?*&"))?,
         // Go reads T.61 as Latin-1.
         T61_STRING => return Some(bytes.iter().copied().map(char::from).collect()),
         BMP_STRING => {
@@ -162,7 +146,7 @@ fn read_string(field: &mut Reader<'_>) -> Option<String> {
             };
             return units.iter().map(decode).collect();
         }
-        _ => None,
+        _ => return None,
     };
-    text.map(str::to_owned)
+    Some(text.to_owned())
 }

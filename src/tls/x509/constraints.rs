@@ -5,9 +5,11 @@
 
 use std::net::IpAddr;
 
+use asn1::IA5String;
+
 use super::alt_names::{AltNames, ip_address};
-use super::der::{Reader, constructed};
-use super::syntax::{DNS, EMAIL, IP, URI, ascii, is_domain, mailbox, uri_host};
+use super::schema::{self, GeneralName, GeneralSubtree, decode};
+use super::syntax::{is_domain, mailbox, uri_host};
 
 /// The nameConstraints extension.
 #[derive(Debug)]
@@ -35,14 +37,13 @@ struct Network {
 
 impl NameConstraints {
     /// Parses the extension's value.
-    pub fn parse(mut value: Reader<'_>) -> Option<Self> {
-        let mut fields = value.sequence()?;
-        let permitted = fields.optional(constructed(0))?.unwrap_or_default();
-        let excluded = fields.optional(constructed(1))?.unwrap_or_default();
-        if !value.is_empty() || !fields.is_empty() || (permitted.is_empty() && excluded.is_empty()) {
-            return None;
-        }
-        Some(Self { permitted: Subtrees::parse(permitted, false)?, excluded: Subtrees::parse(excluded, true)? })
+    pub fn parse(value: &[u8]) -> Option<Self> {
+        let schema::NameConstraints { permitted, excluded } = decode(value)?;
+        let constraints = Self {
+            permitted: Subtrees::parse(permitted.into_iter().flatten(), false)?,
+            excluded: Subtrees::parse(excluded.into_iter().flatten(), true)?,
+        };
+        (constraints.count() > 0 || constraints.has_other_types()).then_some(constraints)
     }
 
     /// Returns true if a constraint has a type that is not evaluated, such as directoryName.
@@ -67,25 +68,24 @@ impl NameConstraints {
 }
 
 impl Subtrees {
-    fn parse(list: Reader<'_>, is_exclusion: bool) -> Option<Self> {
-        let domain = |bytes| {
-            let is_valid = |text: &&str| *text != "." && is_domain(text.strip_prefix('.').unwrap_or(text));
-            ascii(bytes).filter(is_valid).map(str::to_owned)
+    fn parse<'a>(list: impl Iterator<Item = GeneralSubtree<'a>>, is_exclusion: bool) -> Option<Self> {
+        let domain = |base: IA5String<'_>| {
+            let text = base.as_str();
+            (text != "." && is_domain(text.strip_prefix('.').unwrap_or(text))).then(|| text.to_owned())
         };
         let mut trees = Self { is_exclusion, ..Self::default() };
-        list.each(|list| {
-            match list.sequence()?.any()? {
-                (DNS, base) => trees.dns.push(domain(base)?),
-                (EMAIL, base) if base.contains(&b'@') => {
-                    trees.emails.push(ascii(base).filter(|address| mailbox(address).is_some())?.to_owned());
+        for subtree in list {
+            match subtree.base {
+                GeneralName::Dns(base) => trees.dns.push(domain(base)?),
+                GeneralName::Email(base) if mailbox(base.as_str()).is_some() => {
+                    trees.emails.push(base.as_str().to_owned());
                 }
-                (EMAIL, base) => trees.emails.push(domain(base)?),
-                (URI, base) => trees.uris.push(domain(base).filter(|host| host.parse::<IpAddr>().is_err())?),
-                (IP, base) => trees.networks.push(Network::parse(base)?),
-                _ => trees.has_other_types = true,
+                GeneralName::Email(base) => trees.emails.push(domain(base).filter(|text| !text.contains('@'))?),
+                GeneralName::Uri(base) => trees.uris.push(domain(base).filter(|host| host.parse::<IpAddr>().is_err())?),
+                GeneralName::Ip(base) => trees.networks.push(Network::parse(base)?),
+                GeneralName::Other(_) => trees.has_other_types = true,
             }
-            Some(())
-        })?;
+        }
         trees.networks.sort();
         Some(trees)
     }

@@ -1,18 +1,36 @@
 //! The certificate extensions that Go recognizes (RFC 5280, section 4.2), parsed for `certificate`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
+
+use asn1::{BitString, ObjectIdentifier, oid};
 
 use super::alt_names::AltNames;
 use super::constraints::NameConstraints;
-use super::der::{INTEGER, OCTET_STRING, OID, Reader, constructed, primitive};
-use super::syntax::URI;
+use super::schema::{
+    AccessDescription, AuthorityKeyIdentifier, BasicConstraints, DistributionPoint, Extension, Oid, PolicyConstraints,
+    PolicyInformation, PolicyMapping, decode, decode_list,
+};
 
-const ANY_USAGE: &[u8] = b"\x55\x1d\x25\x00";
-const SERVER_AUTH: &[u8] = b"\x2b\x06\x01\x05\x05\x07\x03\x01";
-const CLIENT_AUTH: &[u8] = b"\x2b\x06\x01\x05\x05\x07\x03\x02";
-const AUTHORITY_INFO_ACCESS: &[u8] = b"\x2b\x06\x01\x05\x05\x07\x01\x01";
-/// The keyCertSign bit in the first byte of keyUsage.
-const KEY_CERT_SIGN: u8 = 0x04;
+const SUBJECT_KEY_ID: ObjectIdentifier = oid!(2, 5, 29, 14);
+const KEY_USAGE: ObjectIdentifier = oid!(2, 5, 29, 15);
+const ALT_NAMES: ObjectIdentifier = oid!(2, 5, 29, 17);
+const BASIC_CONSTRAINTS: ObjectIdentifier = oid!(2, 5, 29, 19);
+const NAME_CONSTRAINTS: ObjectIdentifier = oid!(2, 5, 29, 30);
+const DISTRIBUTION_POINTS: ObjectIdentifier = oid!(2, 5, 29, 31);
+const POLICIES: ObjectIdentifier = oid!(2, 5, 29, 32);
+const POLICY_MAPPINGS: ObjectIdentifier = oid!(2, 5, 29, 33);
+const AUTHORITY_KEY_ID: ObjectIdentifier = oid!(2, 5, 29, 35);
+const POLICY_CONSTRAINTS: ObjectIdentifier = oid!(2, 5, 29, 36);
+const EXTENDED_USAGES: ObjectIdentifier = oid!(2, 5, 29, 37);
+const INHIBIT_ANY_POLICY: ObjectIdentifier = oid!(2, 5, 29, 54);
+const AUTHORITY_INFO_ACCESS: ObjectIdentifier = oid!(1, 3, 6, 1, 5, 5, 7, 1, 1);
+
+const ANY_USAGE: ObjectIdentifier = oid!(2, 5, 29, 37, 0);
+const SERVER_AUTH: ObjectIdentifier = oid!(1, 3, 6, 1, 5, 5, 7, 3, 1);
+const CLIENT_AUTH: ObjectIdentifier = oid!(1, 3, 6, 1, 5, 5, 7, 3, 2);
+/// The number of bits that keyUsage defines, and the position of keyCertSign among them.
+const KEY_USAGE_BITS: usize = 9;
+const KEY_CERT_SIGN: usize = 5;
 
 /// The role in which a chain is presented.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,7 +39,7 @@ pub enum Usage {
     Server,
 }
 
-/// The extensions of one certificate. The default stands for no extensions. OIDs stay encoded.
+/// The extensions of one certificate. The default stands for no extensions. Policies stay encoded.
 #[derive(Debug, Default)]
 pub struct Extensions {
     /// `None` without basicConstraints.
@@ -30,7 +48,7 @@ pub struct Extensions {
     pub path_length: Option<usize>,
     /// Set if keyUsage lists usages, but not keyCertSign.
     pub forbids_cert_sign: bool,
-    extended_usages: Vec<Vec<u8>>,
+    extended_usages: Vec<ObjectIdentifier>,
     pub alt_names: AltNames,
     pub name_constraints: Option<NameConstraints>,
     pub subject_key_id: Vec<u8>,
@@ -46,20 +64,17 @@ pub struct Extensions {
 }
 
 impl Extensions {
-    /// Parses the contents of the Extensions sequence.
+    /// Parses the values of a certificate's extensions.
     ///
     /// # Errors
     /// The extension that is malformed, repeated or wrongly marked critical.
-    pub fn parse(mut list: Reader<'_>) -> Result<Self, String> {
-        let (mut extensions, mut seen) = (Self::default(), BTreeSet::new());
-        while !list.is_empty() {
-            let fields =
-                list.sequence().and_then(|mut item| Some((item.oid()?, item.flag()?, item.read(OCTET_STRING)?)));
-            let (oid, is_critical, value) = fields.ok_or("malformed extension")?;
-            if !seen.insert(oid) {
+    pub fn parse<'a>(list: impl Iterator<Item = Extension<'a>>) -> Result<Self, String> {
+        let (mut extensions, mut seen) = (Self::default(), HashSet::new());
+        for Extension { id: Oid(id), is_critical, value } in list {
+            if !seen.insert(id.clone()) {
                 return Err("certificate contains a duplicate extension".into());
             }
-            extensions.add(oid, is_critical, value)?;
+            extensions.add(&id, is_critical.unwrap_or(false), value)?;
         }
         Ok(extensions)
     }
@@ -70,28 +85,28 @@ impl Extensions {
             Usage::Client => CLIENT_AUTH,
             Usage::Server => SERVER_AUTH,
         };
-        self.extended_usages.is_empty() || self.extended_usages.iter().any(|oid| oid == wanted || oid == ANY_USAGE)
+        self.extended_usages.is_empty() || self.extended_usages.iter().any(|id| *id == wanted || *id == ANY_USAGE)
     }
 
-    fn add(&mut self, oid: &[u8], is_critical: bool, value: Reader<'_>) -> Result<(), String> {
-        // 0x55 0x1d is id-ce, 2.5.29.
-        let (name, parsed) = match oid {
-            [0x55, 0x1d, 14 | 35] | AUTHORITY_INFO_ACCESS if is_critical => {
+    fn add(&mut self, id: &ObjectIdentifier, is_critical: bool, value: &[u8]) -> Result<(), String> {
+        let (name, parsed) = match *id {
+            SUBJECT_KEY_ID | AUTHORITY_KEY_ID | AUTHORITY_INFO_ACCESS if is_critical => {
                 return Err("key identifier or authority info access incorrectly marked critical".into());
             }
-            [0x55, 0x1d, 14] => ("subjectKeyIdentifier", self.read_subject_key_id(value)),
-            [0x55, 0x1d, 15] => ("keyUsage", self.read_key_usage(value)),
-            [0x55, 0x1d, 17] => ("subjectAltName", self.read_alt_names(value, is_critical)),
-            [0x55, 0x1d, 19] => ("basicConstraints", self.read_basic_constraints(value)),
-            [0x55, 0x1d, 30] => ("nameConstraints", self.read_name_constraints(value, is_critical)),
-            [0x55, 0x1d, 31] => ("cRLDistributionPoints", check_distribution_points(value)),
-            [0x55, 0x1d, 32] => ("certificatePolicies", self.read_policies(value)),
-            [0x55, 0x1d, 33] => ("policyMappings", self.read_policy_mappings(value)),
-            [0x55, 0x1d, 35] => ("authorityKeyIdentifier", self.read_authority_key_id(value)),
-            [0x55, 0x1d, 36] => ("policyConstraints", self.read_policy_constraints(value)),
-            [0x55, 0x1d, 37] => ("extendedKeyUsage", self.read_extended_usages(value)),
-            [0x55, 0x1d, 54] => ("inhibitAnyPolicy", self.read_inhibit_any_policy(value)),
-            AUTHORITY_INFO_ACCESS => ("authorityInfoAccess", check_info_access(value)),
+            SUBJECT_KEY_ID => ("subjectKeyIdentifier", self.read_subject_key_id(value)),
+            KEY_USAGE => ("keyUsage", self.read_key_usage(value)),
+            ALT_NAMES => ("subjectAltName", self.read_alt_names(value, is_critical)),
+            BASIC_CONSTRAINTS => ("basicConstraints", self.read_basic_constraints(value)),
+            NAME_CONSTRAINTS => ("nameConstraints", self.read_name_constraints(value, is_critical)),
+            POLICIES => ("certificatePolicies", self.read_policies(value)),
+            POLICY_MAPPINGS => ("policyMappings", self.read_policy_mappings(value)),
+            AUTHORITY_KEY_ID => ("authorityKeyIdentifier", self.read_authority_key_id(value)),
+            POLICY_CONSTRAINTS => ("policyConstraints", self.read_policy_constraints(value)),
+            EXTENDED_USAGES => ("extendedKeyUsage", self.read_extended_usages(value)),
+            INHIBIT_ANY_POLICY => ("inhibitAnyPolicy", self.read_inhibit_any_policy(value)),
+            // Only the syntax of these two counts. Like etcd, kelson never fetches a URL from a certificate.
+            DISTRIBUTION_POINTS => ("cRLDistributionPoints", decode_list::<DistributionPoint<'_>>(value).map(drop)),
+            AUTHORITY_INFO_ACCESS => ("authorityInfoAccess", decode_list::<AccessDescription<'_>>(value).map(drop)),
             _ => {
                 self.has_unhandled_critical |= is_critical;
                 return Ok(());
@@ -100,94 +115,70 @@ impl Extensions {
         parsed.ok_or_else(|| format!("malformed {name} extension"))
     }
 
-    fn read_subject_key_id(&mut self, mut value: Reader<'_>) -> Option<()> {
-        self.subject_key_id = value.read(OCTET_STRING)?.0.to_vec();
+    fn read_subject_key_id(&mut self, value: &[u8]) -> Option<()> {
+        self.subject_key_id = decode::<&[u8]>(value)?.to_vec();
         Some(())
     }
 
-    fn read_authority_key_id(&mut self, mut value: Reader<'_>) -> Option<()> {
-        self.authority_key_id = value.sequence()?.optional(primitive(0))?.unwrap_or_default().0.to_vec();
+    fn read_authority_key_id(&mut self, value: &[u8]) -> Option<()> {
+        self.authority_key_id = decode::<AuthorityKeyIdentifier<'_>>(value)?.key_id.unwrap_or_default().to_vec();
         Some(())
     }
 
-    fn read_key_usage(&mut self, mut value: Reader<'_>) -> Option<()> {
-        let (bits, _) = value.bits()?;
-        // Only the first nine bits are defined.
-        let lists_usages = matches!(bits, [1..=0xff, ..] | [_, 0x80..=0xff, ..]);
-        self.forbids_cert_sign = lists_usages && bits[0] & KEY_CERT_SIGN == 0;
+    fn read_key_usage(&mut self, value: &[u8]) -> Option<()> {
+        let bits: BitString<'_> = decode(value)?;
+        let lists_usages = (0..KEY_USAGE_BITS).any(|bit| bits.has_bit_set(bit));
+        self.forbids_cert_sign = lists_usages && !bits.has_bit_set(KEY_CERT_SIGN);
         Some(())
     }
 
-    fn read_extended_usages(&mut self, mut value: Reader<'_>) -> Option<()> {
-        value.sequence()?.each(|list| list.oid().map(|oid| self.extended_usages.push(oid.to_vec())))
+    fn read_extended_usages(&mut self, value: &[u8]) -> Option<()> {
+        self.extended_usages = decode_list(value)?.map(|Oid(id)| id).collect();
+        Some(())
     }
 
-    fn read_alt_names(&mut self, value: Reader<'_>, is_critical: bool) -> Option<()> {
+    fn read_alt_names(&mut self, value: &[u8], is_critical: bool) -> Option<()> {
         self.alt_names = AltNames::parse(value)?;
         self.has_unhandled_critical |= is_critical && self.alt_names.count() == 0;
         Some(())
     }
 
-    fn read_basic_constraints(&mut self, mut value: Reader<'_>) -> Option<()> {
-        let mut fields = value.sequence()?;
-        self.is_ca = Some(fields.flag()?);
-        if fields.is_at(INTEGER) {
-            self.path_length = Some(fields.integer(INTEGER)?.try_into().ok()?);
-        }
+    fn read_basic_constraints(&mut self, value: &[u8]) -> Option<()> {
+        let BasicConstraints { is_ca, path_length } = decode(value)?;
+        self.is_ca = Some(is_ca.unwrap_or(false));
+        self.path_length = path_length.map(usize::try_from).transpose().ok()?;
         Some(())
     }
 
-    fn read_name_constraints(&mut self, value: Reader<'_>, is_critical: bool) -> Option<()> {
+    fn read_name_constraints(&mut self, value: &[u8], is_critical: bool) -> Option<()> {
         let constraints = self.name_constraints.insert(NameConstraints::parse(value)?);
         self.has_unhandled_critical |= is_critical && constraints.has_other_types();
         Some(())
     }
 
-    fn read_policies(&mut self, mut value: Reader<'_>) -> Option<()> {
-        value.sequence()?.each(|list| self.policies.insert(list.sequence()?.large_oid()?.to_vec()).then_some(()))
+    fn read_policies(&mut self, value: &[u8]) -> Option<()> {
+        let mut listed = decode_list::<PolicyInformation<'_>>(value)?;
+        let are_distinct = listed.all(|information| self.policies.insert(information.policy.as_der().to_vec()));
+        are_distinct.then_some(())
     }
 
-    fn read_policy_mappings(&mut self, mut value: Reader<'_>) -> Option<()> {
-        value.sequence()?.each(|list| {
-            let mut pair = list.sequence()?;
-            self.policy_mappings.push((pair.read(OID)?.0.to_vec(), pair.read(OID)?.0.to_vec()));
-            Some(())
-        })
+    fn read_policy_mappings(&mut self, value: &[u8]) -> Option<()> {
+        for PolicyMapping { issuer_policy, subject_policy } in decode_list(value)? {
+            self.policy_mappings.push((issuer_policy.as_der().to_vec(), subject_policy.as_der().to_vec()));
+        }
+        Some(())
     }
 
     /// Go ignores negative counts, here and in inhibitAnyPolicy.
-    fn read_policy_constraints(&mut self, mut value: Reader<'_>) -> Option<()> {
-        let mut fields = value.sequence()?;
-        if fields.is_at(primitive(0)) {
-            self.require_explicit_policy = fields.integer(primitive(0))?.try_into().ok();
-        }
-        if fields.is_at(primitive(1)) {
-            self.inhibit_policy_mapping = fields.integer(primitive(1))?.try_into().ok();
-        }
+    fn read_policy_constraints(&mut self, value: &[u8]) -> Option<()> {
+        let constraints: PolicyConstraints = decode(value)?;
+        self.require_explicit_policy = constraints.require_explicit_policy.and_then(|count| count.try_into().ok());
+        self.inhibit_policy_mapping = constraints.inhibit_policy_mapping.and_then(|count| count.try_into().ok());
         Some(())
     }
 
-    fn read_inhibit_any_policy(&mut self, mut value: Reader<'_>) -> Option<()> {
-        self.inhibit_any_policy = value.integer(INTEGER)?.try_into().ok();
+    fn read_inhibit_any_policy(&mut self, value: &[u8]) -> Option<()> {
+        self.inhibit_any_policy = decode::<i64>(value)?.try_into().ok();
         Some(())
     }
-}
-
-/// Checks syntax only. Like etcd, kelson never fetches a URL from a certificate.
-fn check_distribution_points(mut value: Reader<'_>) -> Option<()> {
-    value.sequence()?.each(|list| {
-        if let Some(mut point) = list.sequence()?.optional(constructed(0))? {
-            let mut names = point.read(constructed(0))?;
-            while names.optional(URI)?.is_some() {}
-        }
-        Some(())
-    })
-}
-
-fn check_info_access(mut value: Reader<'_>) -> Option<()> {
-    value.sequence()?.each(|list| {
-        let mut description = list.sequence()?;
-        description.oid()?;
-        description.optional(URI).map(drop)
-    })
 }

@@ -3,35 +3,38 @@
 use std::fmt;
 use std::ops::RangeInclusive;
 
+use asn1::{Null, ObjectIdentifier, oid};
 use aws_lc_rs::signature as lc;
 use aws_lc_rs::signature::{ParsedPublicKey, RsaPublicKeyComponents, UnparsedPublicKey};
 use rustls::SignatureScheme;
 
-use super::der::{INTEGER, NULL, Reader, constructed};
+use super::schema::{
+    AlgorithmIdentifier, PssParameters, RsaPublicKey, SubjectPublicKeyInfo, decode, digits, whole_bytes,
+};
 
 /// The supported sizes of an RSA modulus. Go's minimum is 1024 bits.
 pub const RSA_BITS: RangeInclusive<usize> = 2048..=8192;
 /// The supported key types, for error messages.
 pub const SUPPORTED_KEYS: &str = "RSA of 2048 to 8192 bits, ECDSA on P-256, P-384 or P-521, or Ed25519";
 
-const RSA: &[u8] = b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x01";
-const MGF1: &[u8] = b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x08";
-const RSA_PSS: &[u8] = b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0a";
-const RSA_SHA256: &[u8] = b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0b";
-const RSA_SHA384: &[u8] = b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0c";
-const RSA_SHA512: &[u8] = b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0d";
-const EC: &[u8] = b"\x2a\x86\x48\xce\x3d\x02\x01";
-const ECDSA_SHA256: &[u8] = b"\x2a\x86\x48\xce\x3d\x04\x03\x02";
-const ECDSA_SHA384: &[u8] = b"\x2a\x86\x48\xce\x3d\x04\x03\x03";
-const ECDSA_SHA512: &[u8] = b"\x2a\x86\x48\xce\x3d\x04\x03\x04";
-const P224: &[u8] = b"\x2b\x81\x04\x00\x21";
-const P256: &[u8] = b"\x2a\x86\x48\xce\x3d\x03\x01\x07";
-const P384: &[u8] = b"\x2b\x81\x04\x00\x22";
-const P521: &[u8] = b"\x2b\x81\x04\x00\x23";
-const ED25519: &[u8] = b"\x2b\x65\x70";
-const SHA256: &[u8] = b"\x60\x86\x48\x01\x65\x03\x04\x02\x01";
-const SHA384: &[u8] = b"\x60\x86\x48\x01\x65\x03\x04\x02\x02";
-const SHA512: &[u8] = b"\x60\x86\x48\x01\x65\x03\x04\x02\x03";
+const RSA: ObjectIdentifier = oid!(1, 2, 840, 113549, 1, 1, 1);
+const MGF1: ObjectIdentifier = oid!(1, 2, 840, 113549, 1, 1, 8);
+const RSA_PSS: ObjectIdentifier = oid!(1, 2, 840, 113549, 1, 1, 10);
+const RSA_SHA256: ObjectIdentifier = oid!(1, 2, 840, 113549, 1, 1, 11);
+const RSA_SHA384: ObjectIdentifier = oid!(1, 2, 840, 113549, 1, 1, 12);
+const RSA_SHA512: ObjectIdentifier = oid!(1, 2, 840, 113549, 1, 1, 13);
+const EC: ObjectIdentifier = oid!(1, 2, 840, 10045, 2, 1);
+const ECDSA_SHA256: ObjectIdentifier = oid!(1, 2, 840, 10045, 4, 3, 2);
+const ECDSA_SHA384: ObjectIdentifier = oid!(1, 2, 840, 10045, 4, 3, 3);
+const ECDSA_SHA512: ObjectIdentifier = oid!(1, 2, 840, 10045, 4, 3, 4);
+const P224: ObjectIdentifier = oid!(1, 3, 132, 0, 33);
+const P256: ObjectIdentifier = oid!(1, 2, 840, 10045, 3, 1, 7);
+const P384: ObjectIdentifier = oid!(1, 3, 132, 0, 34);
+const P521: ObjectIdentifier = oid!(1, 3, 132, 0, 35);
+const ED25519: ObjectIdentifier = oid!(1, 3, 101, 112);
+const SHA256: ObjectIdentifier = oid!(2, 16, 840, 1, 101, 3, 4, 2, 1);
+const SHA384: ObjectIdentifier = oid!(2, 16, 840, 1, 101, 3, 4, 2, 2);
+const SHA512: ObjectIdentifier = oid!(2, 16, 840, 1, 101, 3, 4, 2, 3);
 
 /// The hash function of a signature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,36 +98,43 @@ impl SignatureAlgorithm {
     }
 
     /// The algorithm of an AlgorithmIdentifier, if it is supported.
-    pub fn from_identifier(oid: &[u8], parameters: &[u8]) -> Option<Self> {
-        Some(match oid {
+    pub fn from_identifier(identifier: &AlgorithmIdentifier<'_>) -> Option<Self> {
+        Some(match identifier.id.0 {
             RSA_SHA256 => Self::RsaPkcs1(Hash::Sha256),
             RSA_SHA384 => Self::RsaPkcs1(Hash::Sha384),
             RSA_SHA512 => Self::RsaPkcs1(Hash::Sha512),
-            RSA_PSS => Self::RsaPss(pss_hash(parameters)?),
+            RSA_PSS => Self::RsaPss(pss_hash(&identifier.parameters_as()?)?),
             ECDSA_SHA256 => Self::Ecdsa(Hash::Sha256),
             ECDSA_SHA384 => Self::Ecdsa(Hash::Sha384),
             ECDSA_SHA512 => Self::Ecdsa(Hash::Sha512),
-            ED25519 if parameters.is_empty() => Self::Ed25519,
+            ED25519 if identifier.parameters.is_none() => Self::Ed25519,
             _ => return None,
         })
     }
 }
 
-/// Reads RSASSA-PSS-params (RFC 4055). Go requires a single hash, and a salt of the hash's length.
-fn pss_hash(parameters: &[u8]) -> Option<Hash> {
-    let read_hash = |mut field: Reader<'_>| match field.algorithm()? {
-        (SHA256, [] | NULL) => Some((Hash::Sha256, 32)),
-        (SHA384, [] | NULL) => Some((Hash::Sha384, 48)),
-        (SHA512, [] | NULL) => Some((Hash::Sha512, 64)),
+/// The hash of an RSA-PSS signature. Go requires a single hash, and a salt of the hash's length.
+fn pss_hash(parameters: &PssParameters<'_>) -> Option<Hash> {
+    let (hash, hash_bytes) = hash_and_length(&parameters.hash)?;
+    let (mask_hash, _) = hash_and_length(&parameters.mask.parameters_as()?)?;
+    let is_supported = parameters.mask.id.0 == MGF1
+        && mask_hash == hash
+        && parameters.salt_bytes == hash_bytes
+        && parameters.trailer.is_none_or(|trailer| trailer == 1);
+    is_supported.then_some(hash)
+}
+
+/// A supported hash, with the length of its output in bytes.
+fn hash_and_length(identifier: &AlgorithmIdentifier<'_>) -> Option<(Hash, u8)> {
+    if identifier.parameters.is_some() {
+        identifier.parameters_as::<Null>()?;
+    }
+    match identifier.id.0 {
+        SHA256 => Some((Hash::Sha256, 32)),
+        SHA384 => Some((Hash::Sha384, 48)),
+        SHA512 => Some((Hash::Sha512, 64)),
         _ => None,
-    };
-    let mut fields = Reader(parameters).sequence()?;
-    let (hash, hash_bytes) = read_hash(fields.read(constructed(0))?)?;
-    let (mask, mask_hash) = fields.read(constructed(1))?.algorithm()?;
-    let salt_bytes = fields.read(constructed(2))?.integer(INTEGER)?;
-    let trailer = fields.optional(constructed(3))?.map_or(Some(1), |mut field| field.integer(INTEGER))?;
-    (mask == MGF1 && read_hash(Reader(mask_hash))?.0 == hash && salt_bytes == hash_bytes && trailer == 1)
-        .then_some(hash)
+    }
 }
 
 /// A public key. Equal keys compare equal, whichever format they were read from.
@@ -145,14 +155,14 @@ pub enum PublicKey {
 impl PublicKey {
     /// Parses a SubjectPublicKeyInfo. Returns `None` if it is malformed or Go does not know its curve.
     pub fn from_spki(der: &[u8]) -> Option<Self> {
-        let mut fields = Reader(der).sequence()?;
-        let ((oid, parameters), key) = (fields.algorithm()?, fields.aligned_bits()?);
-        match oid {
-            RSA => Self::from_pkcs1(key).filter(|_| parameters == NULL),
-            ED25519 => key.try_into().ok().filter(|_| parameters.is_empty()).map(Self::Ed25519),
+        let SubjectPublicKeyInfo { algorithm, key } = decode(der)?;
+        let key = whole_bytes(&key)?;
+        match algorithm.id.0 {
+            RSA => algorithm.parameters_as::<Null>().and(Self::from_pkcs1(key)),
+            ED25519 => key.try_into().ok().filter(|_| algorithm.parameters.is_none()).map(Self::Ed25519),
             EC if key.first() != Some(&4) => None,
             EC => {
-                let curve = match Reader(parameters).oid()? {
+                let curve = match algorithm.parameters_as()? {
                     P224 => return Some(Self::Unsupported),
                     P256 => Curve::P256,
                     P384 => Curve::P384,
@@ -168,12 +178,12 @@ impl PublicKey {
 
     /// Parses an RSAPublicKey (RFC 8017, appendix A.1.1).
     pub fn from_pkcs1(der: &[u8]) -> Option<Self> {
-        Self::read_rsa(Reader(der).sequence()?)
+        Self::from_rsa(&decode(der)?)
     }
 
-    /// Reads a modulus followed by a public exponent.
-    pub fn read_rsa(mut fields: Reader<'_>) -> Option<Self> {
-        let (modulus, exponent) = (fields.unsigned()?.to_vec(), fields.unsigned()?.to_vec());
+    /// Converts an RSA key. Returns `None` for a zero, or for an exponent that Go cannot represent.
+    pub fn from_rsa(key: &RsaPublicKey<'_>) -> Option<Self> {
+        let (modulus, exponent) = (digits(key.modulus).to_vec(), digits(key.exponent).to_vec());
         (!modulus.is_empty() && (1..64).contains(&bit_length(&exponent))).then_some(Self::Rsa { modulus, exponent })
     }
 
@@ -232,6 +242,17 @@ impl PublicKey {
             }
             _ => false,
         }
+    }
+
+    /// Like [`Self::verifies`], but an ECDSA signature is `r || s`, as in a JWT.
+    pub fn verifies_fixed(&self, algorithm: SignatureAlgorithm, message: &[u8], signature: &[u8]) -> bool {
+        let Self::Ecdsa(curve, point) = self else { return self.verifies(algorithm, message, signature) };
+        let fixed = match curve {
+            Curve::P256 => &lc::ECDSA_P256_SHA256_FIXED,
+            Curve::P384 => &lc::ECDSA_P384_SHA384_FIXED,
+            Curve::P521 => &lc::ECDSA_P521_SHA512_FIXED,
+        };
+        self.fits(algorithm) && UnparsedPublicKey::new(fixed, point).verify(message, signature).is_ok()
     }
 }
 

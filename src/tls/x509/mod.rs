@@ -3,16 +3,17 @@
 //! `verify` passes every chain through [`validate`]. webpki is not consulted: it ignores most
 //! extensions of a trust anchor, and rejects certificates that etcd deployments use. The parser is
 //! part of the verdict, because Go rejects a chain if it cannot parse one of its certificates.
-//! aws-lc does all cryptography. `tests/server/security/certificates` compares the verdicts with etcd's.
+//! The `asn1` crate reads all DER, by the structures in `schema`, and aws-lc does all cryptography.
+//! `tests/server/security/certificates` compares the verdicts with etcd's.
 
 mod alt_names;
 mod certificate;
 mod constraints;
-pub mod der;
 mod extensions;
 mod key;
 mod path;
 mod policy;
+pub mod schema;
 mod syntax;
 
 pub use certificate::Certificate;

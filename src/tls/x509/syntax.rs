@@ -2,19 +2,6 @@
 
 use std::net::Ipv6Addr;
 
-use super::der::primitive;
-
-/// The tags of the GeneralName variants that Go evaluates.
-pub const EMAIL: u8 = primitive(1);
-pub const DNS: u8 = primitive(2);
-pub const URI: u8 = primitive(6);
-pub const IP: u8 = primitive(7);
-
-/// Decodes an IA5String.
-pub fn ascii(bytes: &[u8]) -> Option<&str> {
-    str::from_utf8(bytes).ok().filter(|text| text.is_ascii())
-}
-
 /// Returns true if `name` is empty, or consists of non-empty labels of visible ASCII.
 pub fn is_domain(name: &str) -> bool {
     name.is_empty() || (name.bytes().all(|byte| byte.is_ascii_graphic()) && !name.split('.').any(str::is_empty))

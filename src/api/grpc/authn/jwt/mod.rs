@@ -24,7 +24,7 @@ use super::claims::UserClaims;
 use crate::base::clock::Clock;
 use crate::base::{small_file, startup_files};
 use crate::config::{Config, JwtOptions};
-use crate::tls::x509::der::Reader;
+use crate::tls::x509::schema::{EcdsaSignature, decode, digits};
 use crate::tls::x509::{PublicKey, SignatureAlgorithm};
 use crate::tls::{self, key_file};
 
@@ -244,14 +244,9 @@ impl Jwt {
     fn verify_signature(&self, signing_input: &[u8], signature: &[u8]) -> bool {
         match self.method {
             Method::Hmac(algorithm) => hmac::verify(&self.hmac_key(algorithm), signing_input, signature).is_ok(),
-            Method::Asymmetric(scheme, scalar_bytes) => {
-                let signature = match scalar_bytes {
-                    0 => signature.to_vec(),
-                    bytes if signature.len() == 2 * bytes => ecdsa_fixed_to_der(signature),
-                    _ => return false,
-                };
+            Method::Asymmetric(scheme, _) => {
                 let verifier = self.keys.public.as_ref().zip(SignatureAlgorithm::from_scheme(scheme));
-                verifier.is_some_and(|(key, algorithm)| key.verifies(algorithm, signing_input, &signature))
+                verifier.is_some_and(|(key, algorithm)| key.verifies_fixed(algorithm, signing_input, signature))
             }
         }
     }
@@ -311,29 +306,13 @@ fn check_key_type(key: &PublicKey, scheme: SignatureScheme) -> Result<(), String
 
 /// Converts a DER-encoded ECDSA signature to JWT's `r || s`, each padded to `bytes`.
 fn ecdsa_der_to_fixed(sequence: &[u8], bytes: usize) -> Option<Vec<u8>> {
-    let mut sequence = Reader(sequence).sequence()?;
+    let EcdsaSignature { r, s } = decode(sequence)?;
     let mut out = Vec::with_capacity(2 * bytes);
-    for number in [sequence.unsigned()?, sequence.unsigned()?] {
+    for number in [digits(r), digits(s)] {
         out.resize(out.len() + bytes.checked_sub(number.len())?, 0);
         out.extend_from_slice(number);
     }
     Some(out)
-}
-
-/// Converts an ECDSA signature from `r || s` to DER.
-fn ecdsa_fixed_to_der(numbers: &[u8]) -> Vec<u8> {
-    let mut content = Vec::with_capacity(numbers.len() + 8);
-    for number in numbers.chunks(numbers.len() / 2) {
-        let number = &number[number.iter().position(|&byte| byte != 0).unwrap_or(number.len() - 1)..];
-        // DER integers are signed, so a set high bit needs a leading zero.
-        let sign = usize::from(number[0] >= 0x80);
-        content.extend_from_slice(&[2, (number.len() + sign) as u8]);
-        content.resize(content.len() + sign, 0);
-        content.extend_from_slice(number);
-    }
-    let len = content.len() as u8;
-    let header = if len < 0x80 { vec![0x30, len] } else { vec![0x30, 0x81, len] };
-    [header, content].concat()
 }
 
 #[cfg(test)]
