@@ -1,7 +1,7 @@
 //! Computes cluster and member IDs with etcd's algorithm, so that IDs known to tools and operators
 //! stay valid after a migration.
 
-use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use super::{Config, Url};
 

@@ -7,6 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use kelson::Config;
 use kelson::internal::persist::snapshot::{self, StateView};
 use kelson::internal::state::Store;
@@ -14,7 +15,6 @@ use kelson::internal::storage::data_file::DataFiles;
 use kelson::internal::storage::etcd_snapshot::SnapshotReader;
 use kelson::internal::storage::fs::{Disk, RealDisk};
 use kelson::restore::{Source, restore};
-use ring::digest::{SHA256, digest};
 use tempfile::TempDir;
 
 use super::commands::every_kind;

@@ -4,7 +4,7 @@
 //! the backup location holds them as objects. They are compared across releases, so the texts must
 //! not change.
 
-use ring::digest::{SHA256, digest};
+use aws_lc_rs::digest::{SHA256, digest};
 
 use crate::config::Startup;
 use crate::proto::peer::RestoreReport;

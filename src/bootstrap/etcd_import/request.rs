@@ -6,11 +6,11 @@
 
 use std::sync::Arc;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use prost::{Message, Oneof};
-use ring::digest::{SHA256, digest};
 
 use crate::proto::etcdserverpb as pb;
 use crate::state::Command;

@@ -5,12 +5,11 @@
 use std::fmt::Write;
 use std::sync::LazyLock;
 
+use aws_lc_rs::hmac;
 use base64::prelude::{BASE64_STANDARD as STANDARD, Engine};
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encode_key, skip_field};
 use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, Value};
-use ring::hmac;
-use ring::rand::SystemRandom;
 use serde_json::{Map, Value as Json, json};
 
 use super::DESCRIPTORS;
@@ -223,8 +222,9 @@ pub fn key_to_json(bytes: &[u8]) -> Json {
 /// a reader of the log cannot test guesses.
 fn fingerprint(bytes: &[u8]) -> Json {
     static KEY: LazyLock<hmac::Key> = LazyLock::new(|| {
-        hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new())
-            .expect("the system's random number generator is available")
+        let mut secret = [0; 32];
+        getrandom::fill(&mut secret).expect("the system's random number generator is available");
+        hmac::Key::new(hmac::HMAC_SHA256, &secret)
     });
     let hash: String = hmac::sign(&KEY, bytes).as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
     json!({ "bytes": bytes.len(), "hmac": hash })

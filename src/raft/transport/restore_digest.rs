@@ -14,9 +14,9 @@
 //! `1` is the format, `digest` 32 hexadecimal digits, and `crc` the CRC-32C of the digest's 16
 //! big-endian bytes in 8 hexadecimal digits.
 
+use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use prost::Message as _;
-use ring::digest::{Context, SHA256};
 
 use crate::persist::raft_types::LogId;
 use crate::state::{self, Store};

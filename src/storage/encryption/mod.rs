@@ -20,7 +20,6 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 use prost::Message;
-use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::config::Encryption;
 use crate::proto::keys::{Keeper, WrappedKey, WrappedKeys};
@@ -272,7 +271,7 @@ fn decode(bytes: &[u8]) -> Option<Vec<WrappedKey>> {
 /// Returns cryptographically secure random bytes.
 pub fn random_bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    SystemRandom::new().fill(&mut bytes).expect("the system's random number generator is available");
+    getrandom::fill(&mut bytes).expect("the system's random number generator is available");
     bytes
 }
 

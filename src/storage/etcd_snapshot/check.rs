@@ -2,7 +2,7 @@
 
 use std::io::{self, Read};
 
-use ring::digest::{Context, SHA256};
+use aws_lc_rs::digest::{Context, SHA256};
 
 use super::layout::HASH_BYTES;
 

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use kelson::internal::bootstrap::revision_bump::for_each_member;
 use kelson::proto::etcdserverpb as pb;
-use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use rustix::process::Signal;
 use test_support::authority::{Authority, Leaf};
 use test_support::etcd::etcd_tool;

@@ -3,9 +3,9 @@
 //! The page calls the HTTP endpoints and the JSON gateway like any other client, so the assets
 //! contain no data and need no access control.
 
+use aws_lc_rs::digest::{SHA256, digest};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderValue, REFERRER_POLICY};
-use ring::digest::{SHA256, digest};
 
 use super::response::{self, HttpResponse, Query};
 use crate::config::Config;

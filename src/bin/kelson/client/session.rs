@@ -6,6 +6,7 @@ use std::io::{self, BufRead, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use kelson::Config;
 use kelson::config::go_parse::parse_duration_or_zero;
 use kelson::config::{Discovery, endpoint};
@@ -16,7 +17,6 @@ use kelson::proto::etcdserverpb::auth_client::AuthClient;
 use kelson::proto::etcdserverpb::cluster_client::ClusterClient;
 use kelson::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kelson::proto::etcdserverpb::{AuthenticateRequest, MemberListRequest, SnapshotRequest};
-use ring::digest::{Context, SHA256};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
@@ -444,7 +444,7 @@ mod tests {
     #[test]
     fn trailer_is_verified_for_any_chunk_size() {
         let image = [7; 100];
-        let mut file = [&image, ring::digest::digest(&SHA256, &image).as_ref()].concat();
+        let mut file = [&image, aws_lc_rs::digest::digest(&SHA256, &image).as_ref()].concat();
         let is_valid = |file: &[u8], bytes| {
             let mut verifier = TrailerVerifier::new();
             file.chunks(bytes).for_each(|chunk| verifier.update(chunk));

@@ -29,7 +29,7 @@ pub fn with_large_files(mut dir: Arc<DataFiles>) -> Arc<DataFiles> {
 
 /// Returns 640 hexadecimal digits that depend only on `family`.
 pub fn family_text(family: usize) -> String {
-    let digest = |part| ring::digest::digest(&ring::digest::SHA256, format!("{family}/{part}").as_bytes());
+    let digest = |part| aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, format!("{family}/{part}").as_bytes());
     (0..10).flat_map(|part| digest(part).as_ref().to_vec()).map(|byte| format!("{byte:02x}")).collect()
 }
 

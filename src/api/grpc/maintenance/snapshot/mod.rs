@@ -21,10 +21,10 @@ use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use futures_util::stream;
 use parking_lot::Mutex;
-use ring::digest::{Context, SHA256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_stream::Stream;
 use tonic::Status;
@@ -368,7 +368,7 @@ mod tests {
         assert_eq!(shape, [(131_072, 68_928), (68_928, 0), (32, 0)]);
         let (checksum, chunks) = messages.split_last().unwrap();
         assert_eq!(chunks.iter().flat_map(|message| message.blob.to_vec()).collect::<Vec<_>>(), content);
-        assert_eq!(checksum.blob, ring::digest::digest(&SHA256, &content).as_ref());
+        assert_eq!(checksum.blob, aws_lc_rs::digest::digest(&SHA256, &content).as_ref());
         assert!(messages.iter().all(|message| message.header.is_none()));
     }
 

@@ -6,7 +6,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use ring::digest::{SHA256, digest};
+use aws_lc_rs::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
 /// The longest duration of a fault, in intervals. With the default interval and election timeout,

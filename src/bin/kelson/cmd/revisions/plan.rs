@@ -17,10 +17,10 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
+use aws_lc_rs::digest::{SHA256, digest};
 use kelson::internal::backup::catalog::RestorePoint;
 use kelson::internal::backup::timestamp;
 use kelson::internal::base::clock::Clock;
-use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use super::scope::Scope;
