@@ -1,5 +1,7 @@
 //! Text helpers shared by the readers of settings, configuration files, key files and JSON.
 
+use encoding_rs::UTF_8;
+
 const EXCERPT_CHARS_MAX: usize = 200;
 
 /// Prepares user input for an error message: truncates it and escapes control characters.
@@ -22,25 +24,15 @@ pub fn fold_case(key: &str) -> String {
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark, and removes the mark.
 pub fn decode(bytes: &[u8]) -> Result<String, String> {
-    let invalid = |before: &str| {
-        let line = before.matches('\n').count() + 1;
-        format!("line {line}: invalid encoding: expected UTF-8, or UTF-16 with a byte order mark")
-    };
-    let unit = match bytes {
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
-        _ => {
-            let text = str::from_utf8(bytes);
-            let text = text.map_err(|error| invalid(&String::from_utf8_lossy(&bytes[..error.valid_up_to()])))?;
-            return Ok(text.trim_start_matches('\u{feff}').to_owned());
-        }
-    };
-    let (pairs, rest) = bytes[2..].as_chunks();
-    let mut text = String::new();
-    for decoded in char::decode_utf16(pairs.iter().copied().map(unit)) {
-        text.push(decoded.map_err(|_| invalid(&text))?);
+    // A byte order mark overrides the named encoding, and invalid bytes become U+FFFD.
+    let (text, _, has_errors) = UTF_8.decode(bytes);
+    if has_errors {
+        let valid = text.chars().take_while(|c| *c != char::REPLACEMENT_CHARACTER);
+        let line = valid.filter(|c| *c == '\n').count() + 1;
+        return Err(format!("line {line}: invalid encoding: expected UTF-8, or UTF-16 with a byte order mark"));
     }
-    if rest.is_empty() { Ok(text) } else { Err(invalid(&text)) }
+    // An editor that takes the mark for text adds a second one.
+    Ok(text.trim_start_matches('\u{feff}').to_owned())
 }
 
 /// Converts CR and CRLF to LF, and removes byte order marks, which concatenated files also have in
@@ -51,7 +43,8 @@ pub fn normalize_lines(text: &str) -> String {
 
 /// Decodes a file as any editor saves it, with [`normalize_lines`]. Invalid bytes are replaced.
 pub fn decode_lines(file: &[u8]) -> String {
-    normalize_lines(&decode(file).unwrap_or_else(|_| String::from_utf8_lossy(file).into_owned()))
+    let (text, _, _) = UTF_8.decode(file);
+    normalize_lines(&text)
 }
 
 /// Returns true for a straight or typographic quotation mark.

@@ -61,7 +61,7 @@ pub fn resolve(env: &mut Environment) -> Result<Identity, String> {
 fn check_file(path: &Path) -> Result<(), String> {
     let name = path.display();
     let bytes = small_file::read(path).map_err(|error| format!("cannot read {name}: {error}"))?;
-    if [&b"\xef\xbb\xbf"[..], b"\xff\xfe", b"\xfe\xff"].iter().any(|mark| bytes.starts_with(mark)) {
+    if encoding_rs::Encoding::for_bom(&bytes).is_some() {
         return Err(format!("{name} starts with a byte order mark: save it as UTF-8 without one"));
     }
     let file: serde_json::Value =
