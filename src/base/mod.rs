@@ -1,6 +1,7 @@
 //! Foundations with no knowledge of the store: the clock, thread pools, memory budgets, DNS,
 //! OS-specific calls, request batching and the mutants that the test harness injects.
 
+pub mod backoff;
 pub mod blocking;
 pub mod charge;
 pub mod chunk_reader;

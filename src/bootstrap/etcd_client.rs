@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use backon::{BackoffBuilder, ExponentialBuilder};
 use hyper_util::rt::TokioIo;
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
@@ -15,6 +16,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
 use crate::api::grpc::maintenance::{ENCRYPTED_MESSAGE, UNLESS_ENCRYPTED};
+use crate::base::backoff;
 use crate::config::endpoint::Target;
 use crate::config::{Config, Url};
 use crate::proto::etcdserverpb as pb;
@@ -25,8 +27,7 @@ use crate::tls::Dialer;
 
 /// Initial retry delay for the discovery service. Doubles with each failure, up to
 /// `RETRY_DELAY_MAX`.
-const RETRY_DELAY: Duration = Duration::from_secs(2);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(256);
+const RETRY_DELAYS: ExponentialBuilder = backoff::doubling(Duration::from_secs(2), Duration::from_secs(256));
 /// HTTP/2's default of 16 KiB would limit the throughput of a snapshot.
 const FRAME_BYTES_MAX: u32 = 256 << 10;
 /// Maximum size of one message of a snapshot.
@@ -169,8 +170,7 @@ impl EtcdClient {
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let mut delay = RETRY_DELAY;
-        loop {
+        for delay in RETRY_DELAYS.build() {
             for channel in &self.channels {
                 let attempt = async {
                     let token = self.authenticate(channel).await?;
@@ -184,8 +184,8 @@ impl EtcdClient {
             }
             tracing::warn!(backoff = ?delay, "retry connecting to discovery service");
             tokio::time::sleep(delay).await;
-            delay = RETRY_DELAY_MAX.min(delay * 2);
         }
+        unreachable!("the delays never end")
     }
 
     async fn authenticate(&self, channel: &Channel) -> Result<Option<MetadataValue<Ascii>>, Status> {

@@ -17,6 +17,7 @@ use std::fmt;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
+use backon::ExponentialBuilder;
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use object_store::path::Path as Location;
@@ -25,7 +26,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 
 use self::environment::Environment;
-use self::multipart::{RETRY_PAUSES_SECONDS, retry};
+use self::multipart::{BASE_RETRIES, retry};
 use self::prefix::Prefix;
 use self::store::Store;
 use super::checksum::Checksum;
@@ -116,11 +117,11 @@ impl Bucket {
     }
 
     /// Uploads an object with `send`, which adds its bytes to the checksum, and reads it back. Returns
-    /// its size. A failed read resumes after each of `pauses_seconds`.
+    /// its size. A failed read resumes after each of `delays`.
     fn upload(
         &self,
         name: &str,
-        pauses_seconds: &[u64],
+        delays: ExponentialBuilder,
         send: impl FnOnce(&mut Checksum) -> io::Result<()>,
     ) -> io::Result<u64> {
         if let Err(error) = self.remove_corrupt_uploads()
@@ -131,7 +132,7 @@ impl Bucket {
         let mut sent = Checksum::default();
         let stored = send(&mut sent).and_then(|()| {
             let mut stored = Checksum::default();
-            retry(pauses_seconds, || io::copy(&mut self.reader_from(name, stored.bytes)?, &mut stored))?;
+            retry(delays, || io::copy(&mut self.reader_from(name, stored.bytes)?, &mut stored))?;
             Ok(stored)
         });
         if stored.as_ref().is_ok_and(|stored| *stored == sent) {
@@ -209,11 +210,11 @@ impl BackupStore for Bucket {
             self.block_on(name, self.store.put(&self.location(name), Bytes::copy_from_slice(bytes).into())).map(drop)
         };
         // The uploader retries a small object itself, and reports the failure meanwhile.
-        self.upload(name, &[], send).map(drop)
+        self.upload(name, BASE_RETRIES.with_max_times(0), send).map(drop)
     }
 
     fn put_stream(&self, name: &str, bytes: u64, content: &mut dyn Read) -> io::Result<u64> {
-        self.upload(name, RETRY_PAUSES_SECONDS, |sent| self.upload_parts(name, bytes, content, sent))
+        self.upload(name, BASE_RETRIES, |sent| self.upload_parts(name, bytes, content, sent))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {

@@ -4,12 +4,14 @@
 use std::io::{self, Read, Write};
 use std::time::Duration;
 
+use backon::{BlockingRetryable, ExponentialBuilder};
 use bytes::Bytes;
 use object_store::ObjectStoreExt;
 
 use super::Bucket;
 use crate::backup::checksum::Checksum;
 use crate::backup::read::is_transient;
+use crate::base::backoff;
 use crate::base::chunk_reader::read_chunk;
 
 /// Bounds on the size of a part, which is held in memory. Only `PARTS_MAX` overrides the upper one.
@@ -19,21 +21,14 @@ const PART_BYTES_MAX: u64 = 64 << 20;
 const PARTS_TARGET: u64 = 1000;
 /// S3 allows 10,000 parts. The margin covers the overhead of encryption.
 const PARTS_MAX: u64 = 9000;
-/// Pauses between the attempts of one request for a base backup: two minutes in all.
-pub const RETRY_PAUSES_SECONDS: &[u64] = &[1, 2, 4, 8, 15, 30, 30, 30];
+/// The delays between the attempts of one request for a base backup: two minutes in all.
+pub const BASE_RETRIES: ExponentialBuilder =
+    backoff::doubling(Duration::from_secs(1), Duration::from_secs(30)).with_max_times(8);
 
-/// Repeats `request` after each pause while it fails with a transient error.
-pub fn retry<T>(pauses_seconds: &[u64], mut request: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    for &pause_seconds in pauses_seconds {
-        match request() {
-            Err(error) if is_transient(&error) => {
-                tracing::info!(%error, pause_seconds, "backup: a request for a base backup failed; retrying");
-                std::thread::sleep(Duration::from_secs(pause_seconds));
-            }
-            result => return result,
-        }
-    }
-    request()
+/// Repeats `request` after each of `delays` while it fails with a transient error.
+pub fn retry<T>(delays: ExponentialBuilder, request: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    let log = |error: &io::Error, delay| tracing::info!(%error, ?delay, "backup: a request for a base backup failed; retrying");
+    request.retry(delays).sleep(std::thread::sleep).when(is_transient).notify(log).call()
 }
 
 fn part_bytes(object_bytes: u64) -> usize {
@@ -88,7 +83,7 @@ impl Bucket {
     where
         F: Future<Output = object_store::Result<T>>,
     {
-        retry(RETRY_PAUSES_SECONDS, || self.block_on(name, request()))
+        retry(BASE_RETRIES, || self.block_on(name, request()))
     }
 }
 

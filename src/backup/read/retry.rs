@@ -3,16 +3,17 @@
 use std::io;
 use std::time::Duration;
 
+use backon::{BlockingRetryable, ExponentialBuilder};
 use parking_lot::Mutex;
 
 use super::is_transient;
+use crate::base::backoff;
 use crate::base::clock::Clock;
 use crate::config::go_parse::go_duration;
 
 /// How long a request is repeated.
 pub const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
-const DELAY_MIN: Duration = Duration::from_millis(100);
-const DELAY_MAX: Duration = Duration::from_secs(5);
+const DELAYS: ExponentialBuilder = backoff::doubling(Duration::from_millis(100), Duration::from_secs(5));
 /// The shortest time between two notices, however many requests are in flight.
 const NOTICE_INTERVAL: Duration = Duration::from_secs(15);
 
@@ -41,33 +42,26 @@ impl Retry {
     }
 
     /// Calls `request` until it succeeds, fails permanently or has failed for the timeout.
-    pub fn run<T>(&self, mut request: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    pub fn run<T>(&self, request: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         let mut deadline = None;
-        let mut delay = DELAY_MIN;
-        loop {
-            let error = match request() {
-                Ok(response) => {
-                    self.state.lock().has_timed_out = false;
-                    return Ok(response);
-                }
-                Err(error) if is_transient(&error) => error,
-                Err(error) => return Err(error),
-            };
-            let now = self.clock.now();
-            let left = deadline.get_or_insert(now + self.timeout).saturating_sub(now);
-            let mut state = self.state.lock();
-            if left.is_zero() || state.has_timed_out {
-                state.has_timed_out = true;
-                return Err(error);
-            }
-            if now >= state.next_notice {
-                state.next_notice = now + NOTICE_INTERVAL;
-                let left = go_duration(Duration::from_secs(left.as_secs()));
-                (self.on_retry)(&format!("the backup store is unavailable; retrying for up to {left}: {error}"));
-            }
-            drop(state);
-            std::thread::sleep(delay.min(left));
-            delay = DELAY_MAX.min(delay * 2);
+        let is_worth_repeating = |error: &io::Error| {
+            is_transient(error) && self.has_time(*deadline.get_or_insert(self.clock.now() + self.timeout), error)
+        };
+        let response = request.retry(DELAYS).sleep(std::thread::sleep).when(is_worth_repeating).call()?;
+        self.state.lock().has_timed_out = false;
+        Ok(response)
+    }
+
+    /// Returns true if a request may be repeated after `error`, and then tells the operator now and again.
+    fn has_time(&self, deadline: Duration, error: &io::Error) -> bool {
+        let now = self.clock.now();
+        let mut state = self.state.lock();
+        state.has_timed_out |= now >= deadline;
+        if !state.has_timed_out && now >= state.next_notice {
+            state.next_notice = now + NOTICE_INTERVAL;
+            let left = go_duration(Duration::from_secs(deadline.saturating_sub(now).as_secs()));
+            (self.on_retry)(&format!("the backup store is unavailable; retrying for up to {left}: {error}"));
         }
+        !state.has_timed_out
     }
 }

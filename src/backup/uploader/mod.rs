@@ -12,6 +12,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use backon::BackoffBuilder;
+
 use self::checks::Checks;
 pub use self::shutdown::Shutdown;
 use self::shutdown::{Phase, warn_incomplete};
@@ -22,6 +24,7 @@ use super::marks::TimeMarks;
 use super::source::TimeMark;
 use super::store::BackupStore;
 use super::{BackupStatus, timestamp};
+use crate::base::backoff;
 use crate::base::blocking;
 use crate::base::task::Task;
 use crate::config::Config;
@@ -36,7 +39,7 @@ const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(300);
 /// Delay of an upload or a check after which the backups count as failing.
 const DELAY_MAX: Duration = Duration::from_secs(30);
 /// Failed expiries in a row from which they are reported.
-const EXPIRY_FAILURES_MIN: u32 = 2;
+const EXPIRY_FAILURES_MIN: usize = 2;
 /// Longest pause between the attempts of a failing expiry, each of which lists the whole store.
 const EXPIRY_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 /// Pause between the attempts of a stopping member.
@@ -47,7 +50,7 @@ const EARLY_UPLOAD_DIVISOR: u64 = 4;
 /// Exponential backoff for a failing upload.
 #[derive(Default)]
 struct Backoff {
-    failures: u32,
+    failures: usize,
     not_before: Duration,
 }
 
@@ -441,8 +444,9 @@ impl Uploader {
 impl Backoff {
     /// Records a failure. Returns true if it is the first in a row.
     fn record_failure(&mut self, now: Duration, interval_max: Duration) -> bool {
-        self.not_before = now + interval_max.min(RETRY_INTERVAL * 2_u32.saturating_pow(self.failures));
-        self.failures = self.failures.saturating_add(1);
+        let delay = backoff::doubling(RETRY_INTERVAL, interval_max).build().nth(self.failures);
+        self.not_before = now + delay.unwrap_or(interval_max);
+        self.failures += 1;
         self.failures == 1
     }
 
