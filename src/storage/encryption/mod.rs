@@ -103,6 +103,15 @@ impl Cipher {
         Self::open(encryption, None, Box::new(|_| Ok(())))
     }
 
+    /// Creates a cipher for temporary files. Its key is random and wrapped by no provider, so the
+    /// files are unreadable once the cipher is dropped.
+    pub fn ephemeral() -> Self {
+        let wrapped = WrappedKey { id: u64::from_ne_bytes(random_bytes()).max(1), ..WrappedKey::default() };
+        let key = Arc::new(DataKey::new(&random_bytes(), wrapped));
+        let keys = RwLock::new(Keys { current: Some(key.clone()), all: vec![key], ..Keys::default() });
+        Self(Arc::new(Inner { encryption: Encryption::default(), persist: Box::new(|_| Ok(())), keys }))
+    }
+
     /// Returns the key for new data, or `None` if new data is unencrypted.
     pub fn current(&self) -> Option<Arc<DataKey>> {
         self.0.keys.read().current.clone()

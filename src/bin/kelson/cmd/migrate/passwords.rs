@@ -5,19 +5,17 @@
 //! resolves that by giving the target the source's hashes.
 
 use std::collections::BTreeMap;
-use std::io::Write;
 use std::os::fd::AsRawFd;
 use std::path::PathBuf;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use kelson::config::Encryption;
 use kelson::internal::base::escape;
-use kelson::internal::storage::encryption::{self, piped_keys};
+use kelson::internal::storage::encryption::Cipher;
 use kelson::internal::storage::etcd_snapshot::SnapshotReader;
-use kelson::internal::storage::fs::{Disk, encrypted};
+use kelson::internal::storage::fs::{RealDisk, encrypted};
 use kelson::proto::{authpb, etcdserverpb as pb};
 
 use super::connection::Connection;
@@ -97,12 +95,10 @@ pub async fn fetch_passwords(source: &Source) -> Result<Passwords> {
 
 /// Downloads a snapshot to an unnamed file, which the system removes even if the process is killed.
 fn read_passwords(source: &Source) -> Result<Passwords, Box<dyn std::error::Error>> {
-    // A process can read only one piped key file without a warning that is meant for members.
-    static DISK: LazyLock<Result<Arc<dyn Disk>, String>> =
-        LazyLock::new(|| ephemeral_disk().map_err(|error| error.to_string()));
-    let disk = DISK.clone()?;
+    // The cluster's data may be encrypted at rest.
+    let disk = encrypted::wrap(Arc::new(RealDisk), Some(&Cipher::ephemeral()));
     let file = tempfile::tempfile()?;
-    let path = path_of(&file);
+    let path = PathBuf::from(format!("/dev/fd/{}", file.as_raw_fd()));
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(source.save(&*disk, &path))?;
     Ok(by_name(SnapshotReader::open_on(&*disk, &path)?.auth()?.users))
 }
@@ -110,20 +106,6 @@ fn read_passwords(source: &Source) -> Result<Passwords, Box<dyn std::error::Erro
 /// Collects the password hashes of `users`.
 pub fn by_name(users: impl IntoIterator<Item = authpb::User>) -> Passwords {
     users.into_iter().map(|user| (String::from_utf8_lossy(&user.name).into_owned(), user.password)).collect()
-}
-
-/// Encrypts with a random key that is not kept, because the cluster's data may be encrypted at
-/// rest.
-fn ephemeral_disk() -> Result<Arc<dyn Disk>, Box<dyn std::error::Error>> {
-    let (reader, mut writer) = std::io::pipe()?;
-    writer.write_all(BASE64_STANDARD.encode(encryption::random_bytes::<32>()).as_bytes())?;
-    drop(writer);
-    piped_keys::cache_if_pipe(&path_of(&reader));
-    Ok(encrypted::disk_for(&Encryption { key_file: Some(path_of(&reader)), ..Encryption::default() })?)
-}
-
-fn path_of(file: &impl AsRawFd) -> PathBuf {
-    format!("/dev/fd/{}", file.as_raw_fd()).into()
 }
 
 async fn set_password(target: &Connection, name: &str, hash: &[u8]) -> Result<()> {
