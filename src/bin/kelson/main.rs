@@ -16,6 +16,7 @@ cfg_if::cfg_if! {
         mod etcdutl;
         mod process;
         mod progress;
+        mod proxy;
         mod snapshot;
         mod table;
         mod terminal;
@@ -33,11 +34,12 @@ use kelson::internal::metrics;
 use args::native::{self, ROOT};
 use cmd::revisions::{diff, history, undo};
 use cmd::{
-    CLIENT_ROOT, backup, check_config, dev, explain, grpc_proxy, inspect, migrate, proxy, recover, reference, server,
+    CLIENT_ROOT, backup, check_config, dev, explain, grpc_proxy, inspect, migrate, recover, reference, server,
     tcp_proxy, top, verify,
 };
 use process::startup::is_invoked_as;
 use process::{allocator, build_info, memory_tuning, seccomp_probe};
+use proxy::command_line;
 
 #[global_allocator]
 static ALLOCATOR: allocator::CountingAllocator = allocator::CountingAllocator;
@@ -65,8 +67,8 @@ const COMMANDS: &[Subcommand] = &[
     ("inspect", "Summarize a data directory or a member's memory", inspect::run),
     ("verify", "Verify checksums, or compare members", |args| native::run(&[&ROOT, &verify::COMMAND], args)),
     ("recover", "Salvage a corrupt data directory", |args| native::run(&[&ROOT, &recover::COMMAND], args)),
-    ("gateway", "Run a TCP proxy", |args| proxy::start(&tcp_proxy::COMMAND, tcp_proxy::run, args)),
-    ("grpc-proxy", "Run a gRPC proxy", |args| proxy::start(&grpc_proxy::COMMAND, grpc_proxy::run, args)),
+    ("gateway", "Run a TCP proxy", |args| command_line::start(&tcp_proxy::COMMAND, tcp_proxy::run, args)),
+    ("grpc-proxy", "Run a gRPC proxy", |args| command_line::start(&grpc_proxy::COMMAND, grpc_proxy::run, args)),
     ("completion", "", |args| native::run(&[&ROOT, &reference::completion::COMMAND], args)),
     ("man", "", |args| native::run(&[&ROOT, &reference::man::COMMAND], args)),
     ("version", "", |_| {

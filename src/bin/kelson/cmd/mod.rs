@@ -8,7 +8,6 @@ pub mod explain;
 pub mod grpc_proxy;
 pub mod inspect;
 pub mod migrate;
-pub mod proxy;
 pub mod recover;
 pub mod reference;
 pub mod revisions;

@@ -4,11 +4,7 @@
 //! Unlike etcd's proxy, it does not coalesce watches or cache responses. Flags that request such
 //! features are rejected.
 
-pub mod advertise;
-pub mod listener;
-mod member;
 mod namespace;
-pub mod upstream;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -35,11 +31,11 @@ use tonic::body::Body;
 use crate::args::{Command, Flag, Matches, env_var_suffix, option, switch};
 use crate::client::session::root_cause;
 use crate::process::{notify, startup};
-use advertise::Advertisement;
-use listener::{health_response, is_grpc, text_response};
-use member::Keepalive;
+use crate::proxy::advertise::{self, Advertisement};
+use crate::proxy::listener::{self, health_response, is_grpc, text_response};
+use crate::proxy::member::Keepalive;
+use crate::proxy::upstream::Upstream;
 use namespace::Namespace;
-use upstream::Upstream;
 
 /// The `grpc-proxy` command.
 pub const COMMAND: Command = Command {

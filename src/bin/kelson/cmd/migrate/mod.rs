@@ -38,9 +38,9 @@ use kelson::internal::state::auth::ROOT;
 
 use crate::args::{Command, CommandError, Matches};
 use crate::client::session::{self, Source};
-use crate::cmd::grpc_proxy::listener;
 use crate::common::encryption;
 use crate::process::startup;
+use crate::proxy::listener;
 use cluster::Cluster;
 use directory::Directory;
 use error::Error;

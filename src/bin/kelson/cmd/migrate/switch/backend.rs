@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
 
-use crate::cmd::grpc_proxy::upstream::Upstream;
 use crate::cmd::migrate::cluster::Cluster;
 use crate::cmd::migrate::connection::Connection;
 use crate::cmd::migrate::error::Result;
 use crate::cmd::migrate::tally::Tally;
+use crate::proxy::upstream::Upstream;
 
 /// The headers that carry a token.
 pub const TOKEN_HEADERS: [&str; 2] = ["token", "authorization"];

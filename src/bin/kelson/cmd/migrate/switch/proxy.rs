@@ -23,11 +23,11 @@ use super::backend::{Backend, TOKEN_HEADERS};
 use super::gate::Gate;
 use super::side::{Side, Sides};
 use super::streams::{self, Ending};
-use crate::cmd::grpc_proxy::advertise::{self, Advertisement};
-use crate::cmd::grpc_proxy::listener::{health_response, is_grpc, text_response};
 use crate::cmd::migrate::cluster::Cluster;
 use crate::cmd::migrate::connection::within;
 use crate::cmd::migrate::tally::Use;
+use crate::proxy::advertise::{self, Advertisement};
+use crate::proxy::listener::{health_response, is_grpc, text_response};
 
 /// Memory for the calls that are held or wait for a response.
 const BUDGET_BYTES: usize = 512 << 20;

@@ -28,7 +28,9 @@ pub fn start(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cmd::tcp_proxy;
+    use crate::args::option;
+
+    const COMMAND: Command = Command { name: "gateway", flags: &[option("endpoints", "LIST", "")], ..Command::EMPTY };
 
     #[test]
     fn proxy_accepts_flags_before_and_after_start() {
@@ -38,7 +40,7 @@ mod tests {
                 Ok(ExitCode::from(7))
             };
             let args = args.iter().map(OsString::from).collect();
-            format!("{:?}", start(&tcp_proxy::COMMAND, run, args))
+            format!("{:?}", start(&COMMAND, run, args))
         };
         let [started, failed, help_shown] =
             [ExitCode::from(7), ExitCode::FAILURE, ExitCode::SUCCESS].map(|code| format!("{code:?}"));
