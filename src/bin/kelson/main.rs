@@ -9,11 +9,13 @@ cfg_if::cfg_if! {
     } else {
         mod args;
         mod client;
+        mod cluster_status;
         mod cmd;
         mod common;
         mod console;
         mod etcdctl;
         mod etcdutl;
+        mod json;
         mod process;
         mod progress;
         mod proxy;

@@ -18,9 +18,8 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::args::{Command, ExitError, Matches, duration, exit, print, text};
-use crate::cmd::cluster_status::{Poller, require_status};
-use crate::cmd::top;
-use crate::etcdctl::json::message;
+use crate::cluster_status::{Poller, require_status, view};
+use crate::json::message;
 use crate::printable::{MESSAGE_CHARS_MAX, printable};
 use crate::terminal;
 
@@ -84,7 +83,7 @@ async fn explain(matches: Matches) -> Result<(), ExitError> {
         print(format!("{}\n", json!({ "healthy": is_healthy, "clusters": clusters })))?;
     } else {
         let sections = diagnoses.map(|(cluster, findings)| {
-            let members = top::render_cluster(cluster, &previous, terminal::output_width());
+            let members = view::render_cluster(cluster, &previous, terminal::output_width());
             [members + &encryption::summary(cluster), format_findings(findings), format_warnings(cluster, &reports)]
                 .join("\n")
         });

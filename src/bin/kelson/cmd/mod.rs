@@ -2,7 +2,6 @@
 
 pub mod backup;
 pub mod check_config;
-pub mod cluster_status;
 pub mod dev;
 pub mod explain;
 pub mod grpc_proxy;

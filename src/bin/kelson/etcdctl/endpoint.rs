@@ -9,11 +9,11 @@ use kelson::proto::etcdserverpb::{
 };
 
 use super::client::{Client, Error, Settings};
-use super::json;
 use super::print::{Format, Output};
 use super::refresh::{self, Report, WATCH};
 use crate::args::quote::quote;
 use crate::args::{Command, ExitError, Matches, int, print, print_stderr, switch};
+use crate::json;
 use crate::table::table;
 
 /// The `endpoint` command.

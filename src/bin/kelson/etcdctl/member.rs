@@ -7,11 +7,12 @@ use kelson::proto::etcdserverpb::{
 use prost::Message;
 
 use super::client::{self, Client, Settings};
+use super::get;
 use super::print::{Format, Output, Printer};
 use super::refresh::{self, Report, WATCH};
-use super::{get, json};
 use crate::args::quote::quote;
 use crate::args::{Command, ExitError, Matches, number, print, switch, text};
+use crate::json;
 use crate::table::table;
 
 /// The `member` command.

@@ -11,7 +11,6 @@ mod concurrency;
 mod endpoint;
 mod exec;
 mod get;
-pub mod json;
 mod kv;
 mod lease;
 mod legacy;

@@ -7,9 +7,9 @@ use kelson::proto::Record;
 use kelson::proto::etcdserverpb::ResponseHeader;
 use prost::Message;
 
-use super::json;
 use crate::args::quote::quote;
 use crate::args::{ExitError, Matches, exit, print};
+use crate::json;
 
 /// A value of `--write-out`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,9 +12,10 @@ use kelson::proto::etcdserverpb::{Compare, RequestOp, TxnRequest, TxnResponse};
 
 use super::print::{Format, Output, Printer};
 use super::split::split_words;
-use super::{client, get, json, kv};
+use super::{client, get, kv};
 use crate::args::quote::{quote, unquote};
 use crate::args::{Command, ExitError, Matches, exit, help, number, print, print_stderr, resolve, switch};
+use crate::json;
 
 /// The `txn` command.
 pub const TXN: Command = Command {

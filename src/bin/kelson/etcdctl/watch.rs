@@ -17,13 +17,14 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::client::{self, Client, Error};
+use super::exec;
 use super::get::UNBOUNDED;
 use super::print::{Format, Output, Printer};
 use super::resumable_watch::ResumableWatch;
 use super::split::split_words;
-use super::{exec, json};
 use crate::args::quote::quote;
 use crate::args::{Command, ExitError, Matches, exit, int, print, print_stderr, switch};
+use crate::json;
 
 /// The `watch` command.
 pub const WATCH: Command = Command {

@@ -9,7 +9,7 @@ use kelson::internal::diagnosis::cluster::MemberStatus;
 use serde_json::{Value, json};
 
 use crate::args::{Command, ExitError, Matches, exit, print};
-use crate::cmd::cluster_status::Poller;
+use crate::cluster_status::Poller;
 use crate::common::json_line;
 
 /// The form of `inspect` that takes URLs.

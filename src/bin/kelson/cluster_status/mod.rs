@@ -1,6 +1,9 @@
 //! Polls the status, membership and metrics of kelson or etcd clusters, for `top` and `explain`.
 //! The members of each cluster are discovered from a few seed endpoints.
 
+mod capacity;
+pub mod view;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
