@@ -1,13 +1,15 @@
 //! Flags and output helpers that several subcommands share.
 
+use std::ffi::OsString;
 use std::process::ExitCode;
 
-use kelson::config::{self, Encryption};
+use kelson::Config;
+use kelson::config::{self, Encryption, Parsed};
 use kelson::internal::base::escape;
 pub use kelson::internal::base::printable::plural;
 use serde_json::Value;
 
-use crate::args::{Command, CommandError, Flag, Matches, native, option};
+use crate::args::{Command, CommandError, ExitError, Flag, Matches, native, option, print};
 
 /// The `--encryption-key-file` flag.
 pub const KEY_FILE: Flag =
@@ -17,10 +19,39 @@ pub const KMS: Flag = option("encryption-kms", "unix:///SOCKET", "KMS plugin tha
 /// The `--write-out` flag of commands that print text or JSON.
 pub const WRITE_OUT: Flag = option("write-out", "FORMAT", "Output format: simple or json. Default: simple").short('w');
 
+/// Flags that are passed to the server's configuration parser.
+const SERVER_FLAGS: [&str; 8] = [
+    "data-dir",
+    "wal-dir",
+    "name",
+    "initial-cluster",
+    "initial-cluster-token",
+    "initial-advertise-peer-urls",
+    KEY_FILE.name,
+    KMS.name,
+];
+/// The etcd release whose tools are emulated.
+const ETCD_TOOLS_VERSION: &str = "3.7.3";
+
 /// Reads [`KEY_FILE`] and [`KMS`].
 pub fn encryption(matches: &Matches) -> Encryption {
     let key_file = matches.value(KEY_FILE.name).filter(|path| !path.is_empty()).map(Into::into);
     Encryption { key_file, kms: matches.text(KMS.name).to_owned(), is_for_reading: false }
+}
+
+/// Builds a new member's configuration from the flags.
+pub fn member_config(matches: &Matches) -> Result<Config, String> {
+    let args =
+        SERVER_FLAGS.iter().filter_map(|name| Some(OsString::from(format!("--{name}={}", matches.value(name)?))));
+    // Like etcdutl, ignore the environment: its variables are meant for the server.
+    match Config::from_args(args, []) {
+        Ok(Parsed::Run { mut config, .. }) => {
+            config.resolve_initial_cluster();
+            Ok(*config)
+        }
+        Ok(Parsed::Help | Parsed::Print(_)) => Err("the flags do not describe a member".to_owned()),
+        Err(error) => Err(error.to_string()),
+    }
 }
 
 /// Returns true if [`WRITE_OUT`] selects JSON. Fails for an unknown format.
@@ -57,6 +88,12 @@ pub fn report_config_error(command: &'static Command, error: &config::Error) -> 
         config::Error::Usage(reason) => native::usage_error(&[&native::ROOT, command], reason),
         config::Error::Invalid(reason) => native::failure(reason),
     }
+}
+
+/// Prints the `version` output of the emulated `tool`.
+pub fn print_version(tool: &str) -> Result<(), ExitError> {
+    let api = ETCD_TOOLS_VERSION.rsplit_once('.').map_or(ETCD_TOOLS_VERSION, |(api, _)| api);
+    print(format!("{tool} version: {ETCD_TOOLS_VERSION}\nAPI version: {api}\n"))
 }
 
 /// Formats an OS error like Go: with a lowercase initial and without the error number.

@@ -15,6 +15,7 @@ cfg_if::cfg_if! {
         mod console;
         mod etcdctl;
         mod etcdutl;
+        mod files;
         mod json;
         mod process;
         mod progress;

@@ -5,7 +5,7 @@ use std::path::Path;
 use kelson::internal::offline::salvage::{SalvageReport, recover};
 
 use crate::args::{Command, CommandError, Flag, Matches, option};
-use crate::common::{KEY_FILE, KMS, describe_bump, plural};
+use crate::common::{KEY_FILE, KMS, describe_bump, member_config, plural};
 
 /// The `recover` command.
 pub const COMMAND: Command = Command {
@@ -45,7 +45,7 @@ const FLAGS: &[Flag] = &[
 ];
 
 fn run(matches: &Matches) -> Result<String, CommandError> {
-    let config = crate::snapshot::config(matches).map_err(CommandError::Usage)?;
+    let config = member_config(matches).map_err(CommandError::Usage)?;
     let dir = matches.single_arg("DIRECTORY").map_err(CommandError::Usage)?;
     let report = recover(&config, Path::new(dir), matches.value("from-wal-dir").map(Path::new))?;
     Ok(format_summary(&report))

@@ -6,11 +6,10 @@ use std::process::ExitCode;
 
 use kelson::Config;
 use kelson::config::{self, Parsed};
-use kelson::internal::raft::transport::REMOVED;
 
 use crate::console::{print, print_error, print_stderr};
 use crate::process::notify::notify_service_manager;
-use crate::process::startup::{block_on, init_log};
+use crate::process::startup::{block_on, init_log, log_removal};
 use crate::process::{memory_tuning, restart, signals, sled_workaround};
 
 /// Runs `kelson [server] [flags]`.
@@ -96,17 +95,6 @@ async fn run_member(
             tracing::error!(reason, "the member failed; exiting immediately");
             std::process::exit(1);
         }
-    }
-}
-
-/// Logs that this member was removed from the cluster. As in etcd, the process then exits
-/// successfully, so that a supervisor that restarts on failure leaves it stopped.
-pub fn log_removal(reason: &str) {
-    tracing::warn!(error = reason, "server error");
-    // After a forced recovery, the directory may hold the only copy of a write. The reason then
-    // continues with its own advice.
-    if !reason.starts_with(&format!("{REMOVED}: ")) {
-        tracing::warn!("data-dir used by this member must be removed");
     }
 }
 

@@ -16,8 +16,8 @@ use crate::args::native::with_key_variables;
 use crate::args::{Command, ExitError, Matches, exit, number, print, print_stderr, text};
 use crate::client::session::{ConnectOptions, Session, Source};
 use crate::common::{KEY_FILE, KMS};
-use crate::snapshot::plaintext;
-use crate::{etcdutl, snapshot};
+use crate::etcdutl;
+use crate::files::{download, plaintext};
 
 /// Time that `defrag --data-dir` waits for etcd to release its database, as in etcdutl.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -200,8 +200,8 @@ async fn save(matches: Matches) -> Result<(), ExitError> {
     let matches =
         if matches.is_on(plaintext::FLAG.name) { Ok(matches.clone()) } else { with_key_variables(matches.clone()) };
     let matches = matches.map_err(ExitError::args)?;
-    let mode = snapshot::save::output_mode(&matches).map_err(ExitError::error)?;
-    print(snapshot::save::save(source, &mode, &file).await.map_err(interrupted)?)
+    let mode = download::output_mode(&matches).map_err(ExitError::error)?;
+    print(download::save(source, &mode, &file).await.map_err(interrupted)?)
 }
 
 async fn defrag(matches: Matches) -> Result<(), ExitError> {

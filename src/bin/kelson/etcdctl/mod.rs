@@ -29,7 +29,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use crate::args::{self, Command, ExitError, Flag, Matches, complete, duration, help, int, list, switch, text};
-use crate::etcdutl::print_version;
+use crate::common::print_version;
 use crate::process::startup::is_invoked_as;
 use auth::{role, user};
 

@@ -22,12 +22,9 @@ use crate::args::native::with_key_variables;
 use crate::args::{
     self, Command, ExitError, Flag, Matches, complete, duration, exit, int, print, print_stderr, switch, text, uint,
 };
-use crate::common::{encryption, go_error_text};
+use crate::common::{encryption, go_error_text, member_config, print_version};
 use crate::snapshot::output::{self, Item};
 use crate::snapshot::{hashkv, restore, status};
-
-/// The etcd release whose tools are emulated.
-const VERSION: &str = "3.7.3";
 
 /// The command tree.
 pub const ROOT: Command = Command {
@@ -141,12 +138,6 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
     args::run(&ROOT, args)
 }
 
-/// Prints the `version` output of the emulated `tool`.
-pub fn print_version(tool: &str) -> Result<(), ExitError> {
-    let api = VERSION.rsplit_once('.').map_or(VERSION, |(api, _)| api);
-    print(format!("{tool} version: {VERSION}\nAPI version: {api}\n"))
-}
-
 async fn snapshot_status(matches: Matches) -> Result<(), ExitError> {
     print_items(&matches, &status_items(&matches)?)
 }
@@ -236,7 +227,7 @@ async fn restore_snapshot(matches: Matches) -> Result<(), ExitError> {
     match restore::run(&restore_args) {
         // etcdutl prints nothing to stdout.
         Ok(restored) => {
-            for (name, urls) in restore::config(&restore_args).map_err(ExitError::error)?.initial_cluster {
+            for (name, urls) in member_config(&restore_args).map_err(ExitError::error)?.initial_cluster {
                 let urls: Vec<_> = urls.iter().map(ToString::to_string).collect();
                 print_stderr(&format!("added member {name} ({})", urls.join(",")));
             }

@@ -8,6 +8,7 @@ use kelson::internal::base::clock::Clock;
 use kelson::internal::base::os;
 use kelson::internal::base::task;
 use kelson::internal::logging;
+use kelson::internal::raft::transport::REMOVED;
 
 use super::{memory_tuning, seccomp_probe};
 
@@ -51,5 +52,16 @@ pub fn block_on(member: impl Future<Output = Result<(), String>>) -> ExitCode {
             tracing::error!(error, "the member failed");
             ExitCode::FAILURE
         }
+    }
+}
+
+/// Logs that this member was removed from the cluster. As in etcd, the process then exits
+/// successfully, so that a supervisor that restarts on failure leaves it stopped.
+pub fn log_removal(reason: &str) {
+    tracing::warn!(error = reason, "server error");
+    // After a forced recovery, the directory may hold the only copy of a write. The reason then
+    // continues with its own advice.
+    if !reason.starts_with(&format!("{REMOVED}: ")) {
+        tracing::warn!("data-dir used by this member must be removed");
     }
 }

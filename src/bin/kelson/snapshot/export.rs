@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::restore::{BUMP, MARK, parse_bump};
 use crate::args::{Command, CommandError, Flag, Matches, exit, option, switch};
-use crate::common::{KEY_FILE, KMS, describe_bump, plural};
+use crate::common::{KEY_FILE, KMS, describe_bump, member_config, plural};
 use crate::progress::Progress;
 
 /// The `export` command group.
@@ -80,7 +80,7 @@ pub fn run(matches: &Matches) -> Result<String, CommandError> {
     let file = matches.single_arg("SOURCE").map_err(CommandError::Usage)?.into();
     let skip_hash_check = matches.try_is_on("skip-hash-check").map_err(CommandError::Usage)?;
     let from = Source { file, skip_hash_check, bump_revision: parse_bump(matches).map_err(CommandError::Usage)? };
-    let config = super::restore::config(matches).map_err(CommandError::Usage)?;
+    let config = member_config(matches).map_err(CommandError::Usage)?;
     if config.encryption != Encryption::default() && !matches.try_is_on("in-clear").map_err(CommandError::Usage)? {
         return Err(CommandError::usage("etcd's data directory cannot be encrypted: pass --in-clear to accept that"));
     }

@@ -3,18 +3,13 @@
 //!
 //! Each command has a submodule. Restore and export are implemented in the library.
 
-pub mod backups;
 pub mod export;
 pub mod hashkv;
 pub mod output;
-pub mod plaintext;
 pub mod restore;
 pub mod save;
 mod single_member;
-pub mod staged_file;
 pub mod status;
-
-pub use restore::config;
 
 use crate::args::{Command, exit};
 

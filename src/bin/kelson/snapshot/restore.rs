@@ -2,19 +2,17 @@
 //! of `etcdutl snapshot restore`.
 
 use std::cell::RefCell;
-use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use kelson::Config;
-use kelson::config::Parsed;
 use kelson::internal::backup::read::Workspace;
 use kelson::internal::bootstrap::{replayed_restore, revision_bump};
 use kelson::restore::{self, Restored, Source};
 
-use super::backups::replay;
 use super::single_member;
 use crate::args::{Command, CommandError, Flag, Matches, exit, option, switch};
-use crate::common::{KEY_FILE, KMS, describe_bump, plural};
+use crate::common::{KEY_FILE, KMS, describe_bump, member_config, plural};
+use crate::files::backups::replay;
 use crate::process::memory_tuning;
 use crate::progress::Progress;
 
@@ -109,22 +107,11 @@ pub const MARK: Flag = switch(
     "Mark all revisions as compacted, so that old watches are canceled and clients relist. Goes with a \
      --bump-revision above 0.",
 );
-/// Flags that are passed to the server's configuration parser.
-const SERVER_FLAGS: [&str; 8] = [
-    "data-dir",
-    "wal-dir",
-    "name",
-    "initial-cluster",
-    "initial-cluster-token",
-    "initial-advertise-peer-urls",
-    KEY_FILE.name,
-    KMS.name,
-];
 
 /// Runs the command.
 pub fn run(matches: &Matches) -> Result<String, CommandError> {
     let source = parse_source(matches).map_err(CommandError::Usage)?;
-    let config = config(matches).map_err(CommandError::Usage)?;
+    let config = member_config(matches).map_err(CommandError::Usage)?;
     let is_replica = matches.try_is_on("replica").map_err(CommandError::Usage)?;
     if is_replica && source.bump_revision.is_some_and(|bump| bump > 0) {
         return Err(CommandError::usage("--replica and --bump-revision are mutually exclusive"));
@@ -155,21 +142,6 @@ fn restore(config: &Config, source: &Source, is_replica: bool) -> Result<Restore
     let on_progress = |bytes, total| progress.borrow_mut().update(bytes, total);
     let restore = if is_replica { restore::restore_replica } else { restore::restore_with_progress };
     restore(config, source, &on_progress).map_err(CommandError::failed)
-}
-
-/// Builds the new member's configuration from the flags.
-pub fn config(matches: &Matches) -> Result<Config, String> {
-    let args =
-        SERVER_FLAGS.iter().filter_map(|name| Some(OsString::from(format!("--{name}={}", matches.value(name)?))));
-    // Like etcdutl, ignore the environment: its variables are meant for the server.
-    match Config::from_args(args, []) {
-        Ok(Parsed::Run { mut config, .. }) => {
-            config.resolve_initial_cluster();
-            Ok(*config)
-        }
-        Ok(Parsed::Help | Parsed::Print(_)) => Err("the flags do not describe a member".to_owned()),
-        Err(error) => Err(error.to_string()),
-    }
 }
 
 /// Reads [`BUMP`] and [`MARK`]. Returns `None` if kelson is to choose the amount.
@@ -228,6 +200,8 @@ fn format_summary(restored: &Restored) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::ffi::OsString;
+
     use super::*;
 
     fn source_of(args: &[&str]) -> Result<Source, String> {

@@ -1,13 +1,11 @@
 //! `kelson snapshot save`: downloads a running member's data to a file through
 //! `Maintenance.Snapshot`.
 
-use kelson::config::Encryption;
-
-use super::plaintext::{self, OutputMode};
-use super::staged_file::StagedFile;
 use crate::args::{Command, CommandError, Matches, exit};
 use crate::client::session::{self, Source};
-use crate::common::{KEY_FILE, KMS, encryption};
+use crate::common::{KEY_FILE, KMS};
+use crate::files::download::{output_mode, save};
+use crate::files::plaintext;
 
 /// The `save` command.
 pub const COMMAND: Command = Command {
@@ -57,26 +55,4 @@ pub fn run(matches: &Matches) -> Result<String, CommandError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| CommandError::Failed(format!("cannot start the runtime: {error}")))?;
     runtime.block_on(save(source, &mode, file)).map_err(CommandError::Failed)
-}
-
-/// Reads `--in-clear` and the key flags. Blocks while loading the keys.
-pub fn output_mode(matches: &Matches) -> Result<OutputMode, CommandError> {
-    match OutputMode::new(matches)? {
-        // A save decrypts nothing, so an operator who passes keys expects encrypted output.
-        OutputMode::Plaintext if encryption(matches) != Encryption::default() => {
-            Err(CommandError::usage("--in-clear and encryption keys are mutually exclusive"))
-        }
-        mode => Ok(mode),
-    }
-}
-
-/// Downloads a snapshot and atomically creates `file`. Returns the message to print.
-pub async fn save(mut source: Source, mode: &OutputMode, file: &str) -> Result<String, String> {
-    source.unless_encrypted = matches!(mode, OutputMode::Unspecified);
-    let staged = StagedFile::new(file)?;
-    let version = source.save(&*mode.disk(), &staged.path()).await?;
-    staged.commit()?;
-    // etcd reports the version only since 3.6.
-    let version = if version.is_empty() { version } else { format!("Server version {version}\n") };
-    Ok(format!("Snapshot saved at {file}\n{version}{}", mode.notice()))
 }

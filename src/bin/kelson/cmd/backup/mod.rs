@@ -18,10 +18,10 @@ use serde_json::{Value, json};
 
 use crate::args::{Command, CommandError, Flag, Matches, exit, option};
 use crate::common::{KEY_FILE, KMS, WRITE_OUT, encryption, is_json, json_line};
-use crate::snapshot::backups::{open_location, replay};
-use crate::snapshot::plaintext::{self, OutputMode};
+use crate::files::backups::{open_location, replay};
+use crate::files::plaintext::{self, OutputMode};
+use crate::files::staged_file::{StagedFile, ensure_absent};
 use crate::snapshot::restore;
-use crate::snapshot::staged_file::{StagedFile, ensure_absent};
 
 /// The `backup` command group.
 pub const GROUP: Command = Command {

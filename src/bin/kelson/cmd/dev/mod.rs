@@ -21,9 +21,9 @@ use kelson::testing::{self, Cluster};
 use tokio::task::JoinSet;
 
 use crate::args::{Command, exit, native, option, switch};
-use crate::cmd::server::log_removal;
 use crate::common::report_config_error;
 use crate::console::{print, print_stderr, write_stdout};
+use crate::process::startup::log_removal;
 use crate::process::startup::{block_on, init_log};
 use crate::process::{parent_watch, signals};
 use chaos::Schedule;

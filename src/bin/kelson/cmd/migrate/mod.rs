@@ -38,7 +38,7 @@ use kelson::internal::state::auth::ROOT;
 
 use crate::args::{Command, CommandError, Matches};
 use crate::client::session::{self, Source};
-use crate::common::encryption;
+use crate::common::{encryption, member_config};
 use crate::process::startup;
 use crate::proxy::listener;
 use cluster::Cluster;
@@ -207,7 +207,7 @@ async fn send_order(matches: &Matches) -> Result<String, CommandError> {
 }
 
 fn open_directory(matches: &Matches) -> Result<Directory, CommandError> {
-    let config = crate::snapshot::config(matches).map_err(CommandError::Usage)?;
+    let config = member_config(matches).map_err(CommandError::Usage)?;
     // An empty value, as from an unset shell variable, must not replace the recorded one.
     let is_set = |flag| matches.value(flag).is_some_and(|value| !value.is_empty());
     let given = GivenFlags { peer_urls: is_set("initial-advertise-peer-urls"), token: is_set("initial-cluster-token") };

@@ -21,7 +21,7 @@ use super::state::{Origin, State, Step, Visitor};
 use super::{FROM, Keys, check_order, failure, warn};
 use crate::args::{ExitError, Matches};
 use crate::common::encryption;
-use crate::snapshot::backups::open_location;
+use crate::files::backups::open_location;
 
 /// The temporary space that is required beyond the base backup, for the replayed writes.
 const HEADROOM_BYTES: u64 = 256 << 20;
