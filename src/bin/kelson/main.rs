@@ -12,6 +12,7 @@ cfg_if::cfg_if! {
         mod cluster_status;
         mod cmd;
         mod common;
+        mod connect;
         mod console;
         mod etcdctl;
         mod etcdutl;
@@ -37,9 +38,10 @@ use kelson::internal::metrics;
 use args::native::{self, ROOT};
 use cmd::revisions::{diff, history, undo};
 use cmd::{
-    CLIENT_ROOT, backup, check_config, dev, explain, grpc_proxy, inspect, migrate, recover, reference, server,
-    tcp_proxy, top, verify,
+    backup, check_config, dev, explain, grpc_proxy, inspect, migrate, recover, reference, server, tcp_proxy, top,
+    verify,
 };
+use connect::settings::CLIENT_ROOT;
 use process::startup::is_invoked_as;
 use process::{allocator, build_info, memory_tuning, seccomp_probe};
 use proxy::command_line;

@@ -1,4 +1,12 @@
-//! Connections to running members, shared by the subcommands.
+//! Clients of running kelson and etcd members. Nothing here parses flags or prints; `connect` builds
+//! these clients from a command line.
 
+mod cluster;
 pub mod dial;
+mod error;
+mod requests;
+pub mod resumable_watch;
 pub mod session;
+
+pub use cluster::Client;
+pub use error::Error;

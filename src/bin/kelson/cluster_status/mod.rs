@@ -21,8 +21,9 @@ use kelson::proto::etcdserverpb::Member;
 use tokio::io::AsyncReadExt;
 
 use crate::args::{ExitError, Matches, exit};
+use crate::client::Client;
 use crate::client::dial::Remote;
-use crate::etcdctl::client::{Client, Settings};
+use crate::connect::settings::Settings;
 
 /// The limit for a second request that explains why a member did not return its status.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -55,7 +56,7 @@ impl Poller {
     /// Creates a poller for the endpoints in the positional arguments and flags. `timeout` limits
     /// each request.
     pub async fn new(matches: &Matches, timeout: Duration) -> Result<Self, ExitError> {
-        let mut settings = Settings::new(matches).await?;
+        let mut settings = Settings { is_quiet: true, ..Settings::new(matches).await? };
         let addresses: Vec<_> = matches.args.iter().map(|word| String::from_utf8_lossy(word)).collect();
         if !addresses.is_empty() {
             // Positional endpoints replace the default endpoints.
@@ -74,9 +75,8 @@ impl Poller {
     }
 
     fn add_endpoint(&mut self, endpoint: String, is_seed: bool) -> Result<(), ExitError> {
-        let Settings { access, matches, .. } = &self.settings;
-        let mut client = Client::unconnected(std::slice::from_ref(&endpoint), access.clone(), matches)?;
-        (client.is_quiet, client.timeout) = (true, self.timeout);
+        let mut client = self.settings.unconnected_client(std::slice::from_ref(&endpoint), &self.settings.access)?;
+        client.timeout = self.timeout;
         self.clients.insert(endpoint, PollTarget { client: Arc::new(client), is_seed });
         Ok(())
     }

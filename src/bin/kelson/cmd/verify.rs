@@ -12,9 +12,11 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 use crate::args::{Command, CommandError, Flag, Matches, option, switch};
-use crate::client::session::{self, Session, Source};
+use crate::client::session::Session;
 use crate::cmd::migrate::cluster::is_same_cluster;
 use crate::common::{KEY_FILE, KMS, WRITE_OUT, encryption, is_json, json_line};
+use crate::connect::flags;
+use crate::connect::source::Source;
 
 /// The `verify` command.
 pub const COMMAND: Command = Command {
@@ -29,7 +31,7 @@ The TLS and authentication flags are those of etcdctl, and default to its enviro
     example: "  kelson verify /var/lib/kelson
   kelson verify --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379",
     flags: &[ENDPOINTS, OTHER_CLUSTER, WAL_DIR, WRITE_OUT, KEY_FILE, KMS],
-    persistent_flags: session::FLAGS_WITHOUT_ENDPOINTS,
+    persistent_flags: flags::FLAGS_WITHOUT_ENDPOINTS,
     run_blocking: Some(run),
     ..Command::EMPTY
 };
@@ -93,7 +95,7 @@ fn conflicts_with_login(matches: &Matches, flag: &str) -> bool {
 }
 
 fn verify_members(matches: &Matches, endpoints: &str) -> Result<Report, CommandError> {
-    let mut omitted = session::FLAGS_WITHOUT_ENDPOINTS.to_vec();
+    let mut omitted = flags::FLAGS_WITHOUT_ENDPOINTS.to_vec();
     omitted.retain(|flag| !matches.is_given(flag.name) && !conflicts_with_login(matches, flag.name));
     let matches = matches.with_environment("ETCDCTL_", &omitted, std::env::vars_os()).map_err(CommandError::Usage)?;
     let sources = Source::for_endpoints(&matches, endpoints).map_err(CommandError::Usage)?;

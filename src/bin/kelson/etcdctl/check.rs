@@ -13,9 +13,10 @@ use kelson::internal::base::clock::Clock;
 use kelson::proto::etcdserverpb::{CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest};
 use tokio::time::{sleep, timeout};
 
-use super::client::{Client, Error, Settings};
 use crate::args::quote::quote;
 use crate::args::{Command, ExitError, Flag, Matches, exit, print, switch, text};
+use crate::client::{Client, Error};
+use crate::connect::settings::Settings;
 use crate::process::signals;
 
 /// The `check` command.
@@ -119,7 +120,10 @@ impl Workload {
         let mut clients = clients.into_iter().collect::<Result<Vec<_>, _>>()?;
         for (index, client) in clients.iter_mut().enumerate() {
             // Disable the deadline: latency is being measured, and deleting a million keys is slow.
-            (client.ignores_timeout, client.is_quiet) = (true, index > 0);
+            client.ignores_timeout = true;
+            if index > 0 {
+                client.on_timeout = None;
+            }
         }
         let workload = Self {
             clients,

@@ -13,9 +13,10 @@ use kelson::proto::v3electionpb::{CampaignRequest, LeaderRequest};
 use kelson::proto::v3lockpb::LockRequest;
 use kelson::proto::v3lockpb::lock_client::LockClient;
 
-use super::client::{self, Client};
+use super::client;
 use super::{exec, get, lease};
 use crate::args::{Command, ExitError, Matches, int, switch};
+use crate::client::{Client, Error};
 use crate::process::signals;
 
 /// The `lock` command.
@@ -132,7 +133,7 @@ async fn observe(
             })
             .await?;
         loop {
-            match leaders.message().await.map_err(client::Error::Refused) {
+            match leaders.message().await.map_err(Error::Refused) {
                 Ok(Some(leader)) => {
                     let kvs = leader.kv.into_iter().collect();
                     on_leader(RangeResponse { header: leader.header, kvs, ..Default::default() })?;
@@ -149,7 +150,7 @@ async fn observe(
     }
 }
 
-async fn read_key(client: &Client, key: Bytes) -> Result<RangeResponse, client::Error> {
+async fn read_key(client: &Client, key: Bytes) -> Result<RangeResponse, Error> {
     let request = RangeRequest { key, ..RangeRequest::default() };
     client.call_unbounded(async |session| session.kv().range(session.request(request.clone())).await).await
 }

@@ -8,11 +8,12 @@ use kelson::proto::etcdserverpb::{
     AlarmRequest, AlarmType, HashKvRequest, HashKvResponse, RangeRequest, StatusResponse,
 };
 
-use super::client::{Client, Error, Settings};
-use super::print::{Format, Output};
+use super::print::{Output, Printer};
 use super::refresh::{self, Report, WATCH};
 use crate::args::quote::quote;
 use crate::args::{Command, ExitError, Matches, int, print, print_stderr, switch};
+use crate::client::{Client, Error};
+use crate::connect::settings::{Format, Settings};
 use crate::json;
 use crate::table::table;
 
@@ -68,7 +69,7 @@ async fn health(matches: Matches) -> Result<(), ExitError> {
     let settings = Settings::new(&matches).await?;
     let results = check_all(&settings).await?;
     let mut text = Output::default();
-    match settings.printer.format {
+    match settings.format {
         Format::Simple => {
             for Health { endpoint, took, error } in &results {
                 match error.as_str() {
@@ -88,7 +89,7 @@ async fn health(matches: Matches) -> Result<(), ExitError> {
         }
         Format::Json => text.line(json::list(results.iter().map(Health::to_json))),
         Format::Table => text.push(table(&HEALTH_COLUMNS, &results.iter().map(Health::row).collect::<Vec<_>>())),
-        Format::Protobuf => return Err(settings.printer.unsupported()),
+        Format::Protobuf => return Err(Printer::new(&settings).unsupported()),
     }
     print(text.0)?;
     let is_healthy = results.iter().all(|entry| entry.error.is_empty());
@@ -183,7 +184,7 @@ async fn query_each<T>(
 async fn status(matches: Matches) -> Result<(), ExitError> {
     let settings = Settings::new(&matches).await?;
     let (responses, failure) = query_each(&settings, "status", async |client| client.status().await).await?;
-    let printer = &settings.printer;
+    let printer = Printer::new(&settings);
     let mut text = Output::default();
     let rows: Vec<_> = responses.iter().map(|(endpoint, status)| status_row(endpoint, status)).collect();
     match printer.format {
@@ -275,20 +276,21 @@ async fn hash_kv(matches: Matches) -> Result<(), ExitError> {
     let (responses, failure) = query_each(&settings, "hash", async |client| fetch_hash(client, revision).await).await?;
     let rows: Vec<_> = responses.iter().map(|(endpoint, hash)| hash_row(endpoint, hash)).collect();
     let mut text = Output::default();
-    match settings.printer.format {
+    let printer = Printer::new(&settings);
+    match printer.format {
         Format::Simple => rows.iter().for_each(|row| text.line(row.join(", "))),
         Format::Table => text.push(table(&HASH_COLUMNS, &rows)),
         Format::Json => text.line(responses_to_json(&responses, "HashKV", "etcdserverpb.HashKVResponse")),
         Format::Fields => {
             for (endpoint, hash) in &responses {
-                settings.printer.write_header(&mut text, hash.header.as_ref());
+                printer.write_header(&mut text, hash.header.as_ref());
                 text.field("Endpoint", quote(endpoint));
                 text.field("Hash", hash.hash);
                 text.field("HashRevision", hash.hash_revision);
                 text.line("");
             }
         }
-        Format::Protobuf => return Err(settings.printer.unsupported()),
+        Format::Protobuf => return Err(printer.unsupported()),
     }
     print(text.0)?;
     failure.map_or(Ok(()), Err)

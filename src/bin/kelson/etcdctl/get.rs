@@ -5,10 +5,12 @@ use kelson::client::prefix_end;
 use kelson::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kelson::proto::etcdserverpb::{RangeRequest, RangeResponse};
 
-use super::client::{self, Client, Error};
-use super::print::{Format, Output, Printer};
+use super::client;
+use super::print::{Output, Printer};
 use crate::args::quote::quote;
 use crate::args::{Command, ExitError, Matches, exit, int, switch, text};
+use crate::client::{Client, Error};
+use crate::connect::settings::Format;
 
 /// The key `\0`. As a range start it is the smallest key; as a range end it means no upper bound.
 pub const UNBOUNDED: Bytes = Bytes::from_static(b"\0");

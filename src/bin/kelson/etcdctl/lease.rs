@@ -11,12 +11,14 @@ use kelson::proto::etcdserverpb::{
 };
 use tonic::Status;
 
-use super::client::{self, Client, Error, Settings};
-use super::print::{Format, Output, Printer};
+use super::client;
+use super::print::{Output, Printer};
 use super::refresh::{self, Report, WATCH};
 use crate::args::quote::quote;
 use crate::args::{Command, ExitError, Matches, exit, number, print, print_stderr, switch};
 use crate::client::session::Session;
+use crate::client::{Client, Error};
+use crate::connect::settings::{Format, Settings};
 use crate::json;
 
 /// The `lease` command.

@@ -8,14 +8,17 @@ use kelson::proto::etcdserverpb::alarm_request::AlarmAction;
 use kelson::proto::etcdserverpb::downgrade_request::DowngradeAction;
 use kelson::proto::etcdserverpb::{AlarmMember, AlarmRequest, DefragmentRequest, DowngradeRequest, MoveLeaderRequest};
 
-use super::client::{self, Client, Settings};
+use super::client;
 use super::endpoint::CLUSTER;
-use super::print::Output;
+use super::print::{Output, Printer};
 use super::refresh::{self, Report, WATCH};
 use crate::args::native::with_key_variables;
 use crate::args::{Command, ExitError, Matches, exit, number, print, print_stderr, text};
-use crate::client::session::{ConnectOptions, Session, Source};
+use crate::client::Client;
+use crate::client::session::{ConnectOptions, Session};
 use crate::common::{KEY_FILE, KMS};
+use crate::connect::settings::Settings;
+use crate::connect::source::Source;
 use crate::etcdutl;
 use crate::files::{download, plaintext};
 
@@ -246,7 +249,7 @@ async fn move_leader(matches: Matches) -> Result<(), ExitError> {
         let simple = |text: &mut Output| {
             text.line(format!("Leadership transferred from {leader:x} to {target:x}"));
         };
-        return settings.printer.print("MoveLeaderResponse", &response, simple, None);
+        return Printer::new(&settings).print("MoveLeaderResponse", &response, simple, None);
     }
     Err(ExitError::args(format!("no leader endpoint given at [{}]", settings.endpoints.join(" "))))
 }

@@ -6,12 +6,14 @@ use kelson::proto::etcdserverpb::{
 };
 use prost::Message;
 
-use super::client::{self, Client, Settings};
+use super::client;
 use super::get;
-use super::print::{Format, Output, Printer};
+use super::print::{Output, Printer};
 use super::refresh::{self, Report, WATCH};
 use crate::args::quote::quote;
 use crate::args::{Command, ExitError, Matches, number, print, switch, text};
+use crate::client::Client;
+use crate::connect::settings::{Format, Settings};
 use crate::json;
 use crate::table::table;
 

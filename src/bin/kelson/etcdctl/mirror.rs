@@ -16,11 +16,12 @@ use kelson::proto::etcdserverpb::{
 use kelson::proto::mvccpb::Event;
 use kelson::proto::mvccpb::event::EventType;
 
-use super::client::{self, Client, Settings};
 use super::get::UNBOUNDED;
-use super::resumable_watch::ResumableWatch;
 use super::watch::cancel_message;
 use crate::args::{Command, ExitError, Matches, int, print, switch, text, uint};
+use crate::client::Client;
+use crate::client::resumable_watch::ResumableWatch;
+use crate::connect::settings::{Settings, connect_options};
 
 /// The `make-mirror` command.
 pub const MAKE_MIRROR: Command = Command {
@@ -99,10 +100,10 @@ async fn make_mirror(matches: Matches) -> Result<(), ExitError> {
     let values = DESTINATION_FLAGS.into_iter().filter(|(_, flag)| !matches.text(flag).is_empty());
     let values =
         values.chain(TIMEOUT_FLAGS.map(|name| (name, name))).map(|(name, flag)| (name, matches.text(flag).to_owned()));
-    let access = client::connect_options(values, "Destination Password: ")?;
+    let access = connect_options(values, "Destination Password: ")?;
     let destination = [String::from_utf8_lossy(destination).into_owned()];
     let settings = Settings::new(&matches).await?;
-    let mut to = Client::new(&destination, Arc::new(access), &settings.matches).await?;
+    let mut to = settings.client_with(&destination, &Arc::new(access)).await?;
     let mut from = settings.client(&settings.endpoints).await?;
     // The mirror runs indefinitely, so it waits out outages of either cluster.
     (to.ignores_timeout, from.ignores_timeout) = (true, true);

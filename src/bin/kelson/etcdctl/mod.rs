@@ -1,12 +1,12 @@
 //! An `etcdctl` replacement, run as `kelson ctl` or when the binary is named `etcdctl`. It talks to
 //! a running kelson or etcd cluster, and its output and exit codes match the original's.
 //!
-//! This module defines the command tree and the global flags. Each command's flags, requests and
-//! output formatting live in a submodule.
+//! This module defines the command tree. Each command's flags, requests and output formatting
+//! live in a submodule.
 
 mod auth;
 mod check;
-pub mod client;
+mod client;
 mod concurrency;
 mod endpoint;
 mod exec;
@@ -19,8 +19,6 @@ mod member;
 mod mirror;
 mod print;
 mod refresh;
-mod requests;
-pub mod resumable_watch;
 mod split;
 mod txn;
 mod watch;
@@ -28,8 +26,9 @@ mod watch;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use crate::args::{self, Command, ExitError, Flag, Matches, complete, duration, help, int, list, switch, text};
+use crate::args::{self, Command, ExitError, Matches, complete, help, switch};
 use crate::common::print_version;
+use crate::connect::settings::FLAGS;
 use crate::process::startup::is_invoked_as;
 use auth::{role, user};
 
@@ -148,51 +147,6 @@ PowerShell:
   PS> etcdctl completion powershell > etcdctl.ps1
   # and source this file from your PowerShell profile.
 "#;
-
-/// Global flags, inherited by every command.
-pub const FLAGS: &[Flag] = &[
-    list("endpoints", "127.0.0.1:2379", "gRPC endpoints").hidden(),
-    switch("debug", "enable client-side debug logging").hidden(),
-    text("write-out", "simple", "set the output format (fields, json, protobuf, simple, table)").short('w').hidden(),
-    switch("hex", "print byte strings as hex encoded strings").hidden(),
-    duration("dial-timeout", "2s", "dial timeout for client connections").hidden(),
-    duration("command-timeout", "5s", "timeout for short running command (excluding dial timeout)").hidden(),
-    duration("keepalive-time", "2s", "keepalive time for client connections").hidden(),
-    duration("keepalive-timeout", "6s", "keepalive timeout for client connections").hidden(),
-    int(
-        "max-request-bytes",
-        "0",
-        "client-side request send limit in bytes (if 0, it defaults to 2.0 MiB (2 * 1024 * 1024).)",
-    )
-    .hidden(),
-    int("max-recv-bytes", "0", "client-side response receive limit in bytes (if 0, it defaults to \"math.MaxInt32\")")
-        .hidden(),
-    switch("insecure-transport", "disable transport security for client connections").default_true().hidden(),
-    switch("insecure-discovery", "accept insecure SRV records describing cluster endpoints").default_true().hidden(),
-    switch(
-        "insecure-skip-tls-verify",
-        "skip server certificate verification (CAUTION: this option should be enabled only for testing purposes)",
-    )
-    .hidden(),
-    text("cert", "", "identify secure client using this TLS certificate file").hidden(),
-    text("key", "", "identify secure client using this TLS key file").hidden(),
-    text("cacert", "", "verify certificates of TLS-enabled secure servers using this CA bundle").hidden(),
-    text(
-        "auth-jwt-token",
-        "",
-        "JWT token used for authentication (if this option is used, --user and --password should not be set)",
-    )
-    .hidden(),
-    text("user", "", "username[:password] for authentication (prompt if password is not supplied)").hidden(),
-    text(
-        "password",
-        "",
-        "password for authentication (if this option is used, --user option shouldn't include password)",
-    )
-    .hidden(),
-    text("discovery-srv", "", "domain name to query for SRV records describing cluster endpoints").short('d').hidden(),
-    text("discovery-srv-name", "", "service name to query when using DNS discovery").hidden(),
-];
 
 /// Returns true if `name` is a top-level etcdctl command.
 pub fn has_command(name: &str) -> bool {

@@ -8,23 +8,9 @@ use kelson::proto::etcdserverpb::ResponseHeader;
 use prost::Message;
 
 use crate::args::quote::quote;
-use crate::args::{ExitError, Matches, exit, print};
+use crate::args::{ExitError, exit, print};
+use crate::connect::settings::{Format, Settings};
 use crate::json;
-
-/// A value of `--write-out`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Format {
-    /// Human-readable text.
-    Simple,
-    /// One name and value per line.
-    Fields,
-    /// One JSON object per line.
-    Json,
-    /// The protobuf encoding of the response.
-    Protobuf,
-    /// A table with borders.
-    Table,
-}
 
 /// Prints responses according to the output flags.
 #[derive(Clone, Copy)]
@@ -60,17 +46,9 @@ impl Output {
 }
 
 impl Printer {
-    /// Creates a printer from `--write-out` and `--hex`.
-    pub fn new(matches: &Matches) -> Result<Self, ExitError> {
-        let format = match matches.text("write-out") {
-            "simple" => Format::Simple,
-            "fields" => Format::Fields,
-            "json" => Format::Json,
-            "protobuf" => Format::Protobuf,
-            "table" => Format::Table,
-            _ => return Err(ExitError::new(exit::FEATURE, "unsupported output format")),
-        };
-        Ok(Self { format, hex: matches.is_on("hex"), value_only: false })
+    /// Creates a printer for `--write-out` and `--hex`.
+    pub fn new(settings: &Settings) -> Self {
+        Self { format: settings.format, hex: settings.matches.is_on("hex"), value_only: false }
     }
 
     /// Returns the error for a command that does not support the selected format.

@@ -12,9 +12,9 @@ use kelson::internal::base::clock::Clock;
 use kelson::internal::base::escape;
 use tokio::time::sleep;
 
-use super::client::{Client, Error, Settings};
-use super::print::Format;
 use crate::args::{ExitError, Flag, Matches, exit, interval, print};
+use crate::client::{Client, Error};
+use crate::connect::settings::{Format, Settings};
 use crate::table::{heading, highlighted_table, table};
 use crate::terminal::{self, Screen};
 
@@ -95,7 +95,7 @@ pub async fn run(
 ) -> Result<(), ExitError> {
     let Some(period) = matches.interval(WATCH.name) else { return run_once(matches).await };
     let settings = Settings { is_quiet: true, ..Settings::new(&matches).await? };
-    if !matches!(settings.printer.format, Format::Simple | Format::Table) {
+    if !matches!(settings.format, Format::Simple | Format::Table) {
         let reason = "--watch prints only tables: omit --write-out or set it to table";
         return Err(ExitError::new(exit::FEATURE, reason));
     }

@@ -10,11 +10,12 @@ use kelson::proto::etcdserverpb::request_op::Request;
 use kelson::proto::etcdserverpb::response_op::Response;
 use kelson::proto::etcdserverpb::{Compare, RequestOp, TxnRequest, TxnResponse};
 
-use super::print::{Format, Output, Printer};
+use super::print::{Output, Printer};
 use super::split::split_words;
 use super::{client, get, kv};
 use crate::args::quote::{quote, unquote};
 use crate::args::{Command, ExitError, Matches, exit, help, number, print, print_stderr, resolve, switch};
+use crate::connect::settings::Format;
 use crate::json;
 
 /// The `txn` command.

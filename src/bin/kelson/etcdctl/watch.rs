@@ -16,14 +16,16 @@ use prost::Message;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::client::{self, Client, Error};
+use super::client;
 use super::exec;
 use super::get::UNBOUNDED;
-use super::print::{Format, Output, Printer};
-use super::resumable_watch::ResumableWatch;
+use super::print::{Output, Printer};
 use super::split::split_words;
 use crate::args::quote::quote;
 use crate::args::{Command, ExitError, Matches, exit, int, print, print_stderr, switch};
+use crate::client::resumable_watch::ResumableWatch;
+use crate::client::{Client, Error};
+use crate::connect::settings::Format;
 use crate::json;
 
 /// The `watch` command.

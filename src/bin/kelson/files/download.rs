@@ -5,8 +5,8 @@ use kelson::config::Encryption;
 use super::plaintext::OutputMode;
 use super::staged_file::StagedFile;
 use crate::args::{CommandError, Matches};
-use crate::client::session::Source;
 use crate::common::encryption;
+use crate::connect::source::Source;
 
 /// Reads `--in-clear` and the key flags. Blocks while loading the keys.
 pub fn output_mode(matches: &Matches) -> Result<OutputMode, CommandError> {

@@ -2,8 +2,9 @@
 //! `Maintenance.Snapshot`.
 
 use crate::args::{Command, CommandError, Matches, exit};
-use crate::client::session::{self, Source};
 use crate::common::{KEY_FILE, KMS};
+use crate::connect::flags;
+use crate::connect::source::Source;
 use crate::files::download::{output_mode, save};
 use crate::files::plaintext;
 
@@ -32,7 +33,7 @@ unencrypted file; to save one from a member that encrypts its data, pass --in-cl
   kelson snapshot save backup.db --endpoints https://127.0.0.1:2379 --cacert /etc/kubernetes/pki/etcd/ca.crt \\
       --cert /etc/kubernetes/pki/etcd/server.crt --key /etc/kubernetes/pki/etcd/server.key",
     flags: &[KEY_FILE, KMS, plaintext::FLAG],
-    persistent_flags: session::FLAGS,
+    persistent_flags: flags::FLAGS,
     run_blocking: Some(run),
     usage_exit_code: exit::USAGE,
     ..Command::EMPTY
@@ -44,7 +45,7 @@ const ENDPOINT_DEFAULT: &str = "127.0.0.1:2379";
 
 /// Runs the command.
 pub fn run(matches: &Matches) -> Result<String, CommandError> {
-    let matches = matches.with_environment(ENV_PREFIX, session::FLAGS, std::env::vars_os());
+    let matches = matches.with_environment(ENV_PREFIX, flags::FLAGS, std::env::vars_os());
     let matches = &matches.map_err(CommandError::Usage)?;
     let file = matches.single_arg("FILE").map_err(CommandError::Usage)?;
     let mut source =

@@ -14,8 +14,8 @@ use kelson::internal::offline::inspect::{Inspection, inspect, usage_by_prefix};
 use serde_json::{Value, json};
 
 use crate::args::{Command, CommandError, Flag, Matches, native, option};
-use crate::cmd::CLIENT_ROOT;
 use crate::common::{KEY_FILE, KMS, WRITE_OUT, encryption, is_json, json_line};
+use crate::connect::settings::CLIENT_ROOT;
 
 /// The `inspect` command.
 pub const COMMAND: Command = Command {

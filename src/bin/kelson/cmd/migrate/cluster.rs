@@ -19,7 +19,8 @@ use super::error::{Error, Result};
 use super::tally::Tally;
 use crate::args::print_stderr;
 use crate::client::dial::{self, REAL_MEMBERS};
-use crate::client::session::{Source, root_cause};
+use crate::client::session::root_cause;
+use crate::connect::source::Source;
 
 /// Time for which [`Cluster::connect`] waits for the leader once another member has responded.
 const LEADER_GRACE: Duration = Duration::from_millis(200);

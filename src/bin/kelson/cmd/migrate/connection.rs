@@ -24,7 +24,8 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::error::{Error, Result};
 use super::tally::{Call, Tally, Use};
-use crate::client::session::{Session, Source, root_cause};
+use crate::client::session::{Session, root_cause};
+use crate::connect::source::Source;
 
 /// As a key, the first one; as the end of a range, no limit.
 pub const ALL_KEYS: Bytes = Bytes::from_static(&[0]);

@@ -5,8 +5,8 @@ use std::time::Duration;
 use kelson::config::go_parse::parse_duration;
 
 use crate::args::{CommandError, Flag, Matches, option, switch};
-use crate::client::session;
 use crate::common::{KEY_FILE, KMS};
+use crate::connect::flags::FLAGS_WITHOUT_ENDPOINTS;
 
 /// The forms of the command.
 pub const USAGE: &str = "--from URLS --to URLS [--listen-addr ADDRESS --state-dir DIR]
@@ -162,7 +162,7 @@ const EXCLUDES: &[(&str, &[&str])] = &[
 
 /// Adds etcdctl's environment to the flags, and checks their combination.
 pub fn read(matches: &Matches) -> Result<Matches, CommandError> {
-    let mut flags = [FLAGS, session::FLAGS_WITHOUT_ENDPOINTS].concat();
+    let mut flags = [FLAGS, FLAGS_WITHOUT_ENDPOINTS].concat();
     flags.retain(|flag| !NOT_IN_ENVIRONMENT.contains(&flag.name));
     let matches = matches.with_environment("ETCDCTL_", &flags, std::env::vars_os()).map_err(CommandError::Usage)?;
     check(&matches).map_err(CommandError::Usage)?;

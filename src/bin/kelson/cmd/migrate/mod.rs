@@ -37,8 +37,9 @@ use kelson::internal::offline::standby::GivenFlags;
 use kelson::internal::state::auth::ROOT;
 
 use crate::args::{Command, CommandError, Matches};
-use crate::client::session::{self, Source};
 use crate::common::{encryption, member_config};
+use crate::connect::flags::FLAGS_WITHOUT_ENDPOINTS;
+use crate::connect::source::Source;
 use crate::process::startup;
 use crate::proxy::listener;
 use cluster::Cluster;
@@ -60,7 +61,7 @@ pub const COMMAND: Command = Command {
     long: flags::LONG,
     example: flags::EXAMPLE,
     flags: flags::FLAGS,
-    persistent_flags: session::FLAGS_WITHOUT_ENDPOINTS,
+    persistent_flags: FLAGS_WITHOUT_ENDPOINTS,
     run_blocking: Some(run),
     ..Command::EMPTY
 };

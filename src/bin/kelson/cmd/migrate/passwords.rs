@@ -22,7 +22,7 @@ use super::connection::Connection;
 use super::error::{Error, Result};
 use super::users::format_differences;
 use crate::args::print_stderr;
-use crate::client::session::Source;
+use crate::connect::source::Source;
 
 /// The bcrypt hash of each user's password; empty for a user without a password.
 pub type Passwords = BTreeMap<String, Bytes>;

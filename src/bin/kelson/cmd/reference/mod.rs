@@ -7,11 +7,10 @@ pub mod man;
 use std::collections::HashMap;
 
 use super::revisions::{diff, history, undo};
-use super::{
-    CLIENT_ROOT, backup, check_config, dev, explain, grpc_proxy, inspect, migrate, recover, tcp_proxy, top, verify,
-};
+use super::{backup, check_config, dev, explain, grpc_proxy, inspect, migrate, recover, tcp_proxy, top, verify};
 use crate::args::native::{self, ROOT};
 use crate::args::{Command, help};
+use crate::connect::settings::CLIENT_ROOT;
 use crate::snapshot;
 
 /// kelson's own commands, each after the parent whose flags it inherits. `inspect` has two forms.

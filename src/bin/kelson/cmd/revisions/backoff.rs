@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::etcdctl::client::Error;
+use crate::client::Error;
 
 /// The server has not executed a request that fails with this message, so a write can be repeated.
 const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests";

@@ -8,7 +8,7 @@ use kelson::proto::etcdserverpb::watch_create_request::FilterType;
 use super::live::Events;
 use super::{Keys, failure};
 use crate::args::ExitError;
-use crate::etcdctl::client::Client;
+use crate::client::Client;
 
 /// Limit on the deletions after the plan. Their hashes take about 40 MB.
 const DELETIONS_MAX: usize = 3_000_000;

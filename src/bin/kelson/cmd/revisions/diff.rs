@@ -10,7 +10,7 @@ use super::state::check_end;
 use super::{FROM, Keys, Output, PREFIX, archive, base64, failure, live, point_arg, record_json, warn};
 use crate::args::{Command, ExitError, Matches};
 use crate::common::{KEY_FILE, KMS};
-use crate::etcdctl::client::Settings;
+use crate::connect::settings::Settings;
 
 /// The `diff` command.
 pub const COMMAND: Command = Command {

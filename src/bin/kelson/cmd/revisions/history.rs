@@ -14,8 +14,9 @@ use super::server::{self, ALLOW_STALL, Server};
 use super::state::Step;
 use super::{FROM, Keys, Output, PREFIX, check_order, failure, point_arg, search};
 use crate::args::{Command, ExitError, Matches};
+use crate::client::Client;
 use crate::common::{KEY_FILE, KMS};
-use crate::etcdctl::client::{Client, Settings};
+use crate::connect::settings::Settings;
 
 /// The largest etcd database whose history is watched without `--allow-stall`.
 const ETCD_WATCH_BYTES_MAX: i64 = 16 << 20;

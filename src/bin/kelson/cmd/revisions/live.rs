@@ -14,8 +14,8 @@ use tonic::Code;
 use super::backoff::{wait_if_throttled, with_backoff};
 use super::{Keys, failure, server};
 use crate::args::ExitError;
-use crate::etcdctl::client::{Client, Error};
-use crate::etcdctl::resumable_watch::ResumableWatch;
+use crate::client::resumable_watch::ResumableWatch;
+use crate::client::{Client, Error};
 
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 /// etcd drops a progress request while the watcher is unsynced, so the request is repeated.

@@ -37,7 +37,7 @@ use serde_json::{Value, json};
 use crate::args::quote::quote;
 use crate::args::{ExitError, Flag, Matches, option, print, print_stderr};
 use crate::common::{is_json, json_line};
-use crate::etcdctl::client::Settings;
+use crate::connect::settings::Settings;
 
 const PREFIX: Flag = option("prefix", "PREFIX", "Prefix of the keys. '' selects all keys.");
 const FROM: Flag = option(

@@ -12,7 +12,7 @@ use super::server::ALLOW_STALL;
 use super::{FROM, Keys, archive, failure, live};
 use crate::args::quote::quote;
 use crate::args::{ExitError, Matches};
-use crate::etcdctl::client::Client;
+use crate::client::Client;
 
 /// The end of a key's last life, as far as its versions have been seen.
 #[derive(Default)]

@@ -11,7 +11,7 @@ use super::backoff::with_backoff;
 use super::state::State;
 use super::{Keys, failure, live};
 use crate::args::ExitError;
-use crate::etcdctl::client::{Client, Error};
+use crate::client::{Client, Error};
 
 pub(super) const PAGE_KEYS_MAX: usize = 1000;
 /// The intended size of a page. etcd limits only the number of keys, so that number adapts.

@@ -11,7 +11,7 @@ use pb::response_op::Response;
 
 use super::{Keys, failure, live};
 use crate::args::ExitError;
-use crate::etcdctl::client::Client;
+use crate::client::Client;
 
 /// etcd's default `--max-txn-ops`.
 const BATCH_PROBES_MAX: i64 = 128;

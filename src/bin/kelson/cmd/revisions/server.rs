@@ -8,7 +8,7 @@ use tonic::metadata::MetadataValue;
 use super::backoff::with_backoff;
 use super::failure;
 use crate::args::{ExitError, Flag, switch};
-use crate::etcdctl::client::{Client, Error};
+use crate::client::{Client, Error};
 
 pub(super) const ALLOW_STALL: Flag =
     switch("allow-stall", "On etcd, watch from an old revision, although etcd accepts no write while it catches up.");

@@ -16,8 +16,8 @@ use super::writer::{Options, Outcome, Writer};
 use super::{INCOMPLETE, Output, failure, live};
 use crate::args::quote::quote;
 use crate::args::{ExitError, Flag, Matches, option, switch};
+use crate::client::Client;
 use crate::common::plural;
-use crate::etcdctl::client::Client;
 
 pub(super) const DELETE_NEW: Flag = switch("delete-new", "Also delete the keys that were created after --to.");
 pub(super) const SKIP_REFUSED: Flag =

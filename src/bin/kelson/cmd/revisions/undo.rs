@@ -17,8 +17,9 @@ use super::steps::{API_SERVER_KEY, DELETE_NEW, SKIP_REFUSED, Steps};
 use super::writer::Outcome;
 use super::{FROM, Keys, Output, PREFIX, archive, failure, live, moment, parse_point, warn};
 use crate::args::{Command, ExitError, Matches, option, switch};
+use crate::client::Client;
 use crate::common::{KEY_FILE, KMS};
-use crate::etcdctl::client::{Client, Settings};
+use crate::connect::settings::Settings;
 
 /// Limit on the growth since a plan, which etcd reads under its write lock when the watch starts.
 const ETCD_GROWTH_BYTES_MAX: i64 = 64 << 20;

@@ -24,7 +24,7 @@ use super::scan::{Difference, Differences, is_same};
 use super::{Keys, failure, live};
 use crate::args::ExitError;
 use crate::args::quote::quote;
-use crate::etcdctl::client::{Client, Error};
+use crate::client::{Client, Error};
 
 /// Limit on the transactions in flight.
 const BATCH_KEYS_MAX: usize = 128;

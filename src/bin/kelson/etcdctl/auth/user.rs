@@ -10,7 +10,7 @@ use kelson::proto::etcdserverpb::{
 
 use super::role;
 use crate::args::{Command, ExitError, Matches, print, switch, text};
-use crate::client::session::prompt_for_password;
+use crate::connect::flags::prompt_for_password;
 use crate::etcdctl::client;
 use crate::etcdctl::print::Output;
 

@@ -94,7 +94,7 @@ mod tests {
 
     use super::*;
     use crate::args::Matches;
-    use crate::client::session::Source;
+    use crate::connect::source::Source;
 
     #[tokio::test]
     async fn deletion_waits_until_the_silent_member_has_exited() {

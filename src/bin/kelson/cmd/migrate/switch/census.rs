@@ -14,10 +14,10 @@ use std::time::Duration;
 use futures_util::future::{join_all, try_join_all};
 use kelson::internal::diagnosis::scrape::Scrape;
 
-use crate::client::session::Source;
 use crate::cmd::migrate::cluster::{self, Cluster};
 use crate::cmd::migrate::error::{Error, Result};
 use crate::cmd::migrate::tally::{Counts, Tally, Use};
+use crate::connect::source::Source;
 
 /// Time for which a cluster must show no direct call.
 pub const WINDOW: Duration = Duration::from_secs(10);

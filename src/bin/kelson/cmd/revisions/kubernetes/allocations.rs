@@ -24,7 +24,7 @@ use super::layout::{self, Root};
 use super::metadata::{NODES, SERVICES, tree};
 use crate::args::ExitError;
 use crate::args::quote::quote;
-use crate::etcdctl::client::Client;
+use crate::client::Client;
 
 pub const BITMAPS: &[u8] = b"ranges/";
 pub const ADDRESSES: &[u8] = b"ipaddresses/";

@@ -11,7 +11,7 @@ use super::super::{Keys, failure, live};
 use super::encryption;
 use super::metadata::{Metadata, NODES, PROTOBUF_MAGIC, is_opaque};
 use crate::args::ExitError;
-use crate::etcdctl::client::Client;
+use crate::client::Client;
 
 pub const DEFAULT_ROOT: &str = "/registry/";
 pub const NAMESPACES: &[u8] = b"namespaces/";

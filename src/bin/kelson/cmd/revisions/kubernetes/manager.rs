@@ -15,7 +15,7 @@ use super::super::{Keys, failure, live};
 use super::layout::Root;
 use super::metadata::tree;
 use crate::args::{ExitError, Flag, switch};
-use crate::etcdctl::client::Client;
+use crate::client::Client;
 
 pub const STOPPED: Flag =
     switch("controller-manager-stopped", "Declare that no kube-controller-manager runs until this command ends.");

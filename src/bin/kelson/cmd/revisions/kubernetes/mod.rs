@@ -19,7 +19,7 @@ use futures_util::future::try_join_all;
 use super::deletions::Deletions;
 use super::live;
 use crate::args::ExitError;
-use crate::etcdctl::client::Client;
+use crate::client::Client;
 use allocations::Allocation;
 use layout::{NAMESPACES, Root};
 use manager::Need;

@@ -14,7 +14,7 @@ use super::metadata::{Metadata, NODES, Owner, PROTOBUF_MAGIC, is_opaque, tree, v
 use super::{Object, Objects};
 use crate::args::ExitError;
 use crate::args::quote::quote;
-use crate::etcdctl::client::Client;
+use crate::client::Client;
 
 /// Limit on the objects, whose names are kept in memory.
 const OBJECTS_MAX: usize = 1_000_000;

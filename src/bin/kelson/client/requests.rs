@@ -1,11 +1,6 @@
-//! gRPC service clients and the requests that several etcdctl commands share.
+//! The requests of a [`Client`] that several commands share.
 
-use kelson::proto::etcdserverpb::auth_client::AuthClient;
-use kelson::proto::etcdserverpb::cluster_client::ClusterClient;
 use kelson::proto::etcdserverpb::kv_client::KvClient;
-use kelson::proto::etcdserverpb::lease_client::LeaseClient;
-use kelson::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use kelson::proto::etcdserverpb::watch_client::WatchClient;
 use kelson::proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, MemberListRequest, MemberListResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, StatusRequest, StatusResponse, TxnRequest, TxnResponse,
@@ -15,40 +10,9 @@ use tonic::Status;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 
-use super::client::{Client, Error};
-use crate::client::session::Session;
-
-impl Session {
-    /// Returns a KV client with no response size limit.
-    pub fn kv(&self) -> KvClient<Channel> {
-        KvClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
-    }
-
-    /// Returns a Watch client with no response size limit.
-    pub fn watch(&self) -> WatchClient<Channel> {
-        WatchClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
-    }
-
-    /// Returns a Lease client with no response size limit.
-    pub fn lease(&self) -> LeaseClient<Channel> {
-        LeaseClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
-    }
-
-    /// Returns a Cluster client.
-    pub fn cluster(&self) -> ClusterClient<Channel> {
-        ClusterClient::new(self.channel.clone())
-    }
-
-    /// Returns a Maintenance client.
-    pub fn maintenance(&self) -> MaintenanceClient<Channel> {
-        MaintenanceClient::new(self.channel.clone())
-    }
-
-    /// Returns an Auth client.
-    pub fn auth(&self) -> AuthClient<Channel> {
-        AuthClient::new(self.channel.clone())
-    }
-}
+use super::dial::REAL_MEMBERS;
+use super::session::Session;
+use super::{Client, Error};
 
 impl Client {
     /// Returns a KV client that enforces `--max-recv-bytes`.
@@ -98,7 +62,7 @@ impl Client {
     pub async fn real_members(&self) -> Result<MemberListResponse, Error> {
         self.call_idempotent(async |session| {
             let mut request = session.request(MemberListRequest { linearizable: false });
-            request.metadata_mut().insert(crate::client::dial::REAL_MEMBERS, MetadataValue::from_static("true"));
+            request.metadata_mut().insert(REAL_MEMBERS, MetadataValue::from_static("true"));
             session.cluster().member_list(request).await
         })
         .await

@@ -10,7 +10,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Status, Streaming};
 
-use super::client::{Client, Error};
+use super::{Client, Error};
 
 /// Capacity of a stream's request queue, which holds the create request and progress requests.
 const REQUESTS_MAX: usize = 8;
