@@ -16,8 +16,32 @@ use super::files::{self, Material, Reloader, Sources, TlsFile};
 use super::provider::{provider, settings_error, versions};
 use super::verify::{AllowedNames, DIALED_HOST, ServerVerifier, Verifier, with_reason};
 use super::{Error, HANDSHAKE_TIMEOUT, anchors};
-use crate::config::Config;
 use crate::config::tls::Side;
+use crate::config::{Config, Discovery};
+
+/// The files with which a client authenticates to a cluster, and verifies its members.
+#[derive(Clone, Debug, Default)]
+pub struct ClientTls {
+    /// The client's certificate.
+    pub cert_file: Option<PathBuf>,
+    /// The private key of that certificate.
+    pub key_file: Option<PathBuf>,
+    /// The CAs that verify a member, instead of the system's.
+    pub ca_file: Option<PathBuf>,
+    /// True to accept any certificate from a member.
+    pub skips_verification: bool,
+}
+
+impl From<&Discovery> for ClientTls {
+    fn from(discovery: &Discovery) -> Self {
+        Self {
+            cert_file: discovery.cert_file.clone(),
+            key_file: discovery.key_file.clone(),
+            ca_file: discovery.ca_file.clone(),
+            skips_verification: discovery.insecure_skip_tls_verify,
+        }
+    }
+}
 
 /// Establishes TLS on outgoing connections.
 pub struct Dialer {
@@ -49,16 +73,24 @@ impl Dialer {
     /// # Errors
     /// Fails if a file is missing or invalid, or the settings allow no cipher suite.
     pub fn for_cluster(config: &Config, flag_prefix: &str) -> Result<Self, Error> {
-        let discovery = &config.discovery;
+        Self::for_client(&ClientTls::from(&config.discovery), config, flag_prefix)
+    }
+
+    /// Like [`Dialer::for_cluster`], with the files of `tls`. `config` supplies only the protocol
+    /// versions and the cipher suites.
+    ///
+    /// # Errors
+    /// Fails if a file is missing or invalid, or the settings allow no cipher suite.
+    pub fn for_client(tls: &ClientTls, config: &Config, flag_prefix: &str) -> Result<Self, Error> {
         let file = |flag: &str, path: &Option<PathBuf>| {
             path.clone().map(|path| TlsFile { flag: format!("{flag_prefix}{flag}"), path })
         };
         let sources = Sources {
-            pair: files::pair(file("cert", &discovery.cert_file), file("key", &discovery.key_file)),
-            ca: file("cacert", &discovery.ca_file),
+            pair: files::pair(file("cert", &tls.cert_file), file("key", &tls.key_file)),
+            ca: file("cacert", &tls.ca_file),
             crl: None,
         };
-        Self::from_sources(config, sources, AllowedNames::default(), discovery.insecure_skip_tls_verify)
+        Self::from_sources(config, sources, AllowedNames::default(), tls.skips_verification)
     }
 
     fn from_sources(

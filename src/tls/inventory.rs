@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::expiry::Expiry;
 use super::files::expiries;
-use super::{Transports, anchors, pem};
+use super::{ClientTls, Transports, anchors, pem};
 use crate::base::blocking;
 use crate::base::small_file;
 use crate::config::Config;
@@ -31,7 +31,12 @@ impl Inventory {
     /// Reads the files that `transports` does not cover. `flag_prefix` is that of
     /// [`Dialer::for_cluster`](super::Dialer::for_cluster).
     pub fn new(config: &Config, transports: &Transports, flag_prefix: &str) -> Self {
-        let external_files = external_files(config, flag_prefix);
+        Self::with_client(config, transports, &ClientTls::from(&config.discovery), flag_prefix)
+    }
+
+    /// Like [`Inventory::new`], for a process that reaches its cluster with the files of `client`.
+    pub fn with_client(config: &Config, transports: &Transports, client: &ClientTls, flag_prefix: &str) -> Self {
+        let external_files = external_files(client, flag_prefix);
         let external = read(&external_files).into();
         Self { transports: transports.clone(), external_files, external, backup: backup_cas(config) }
     }
@@ -63,7 +68,7 @@ impl Inventory {
 
 /// Returns the certificates in a member's configured files. Generates none.
 pub fn configured_certificates(config: &Config) -> Vec<Expiry> {
-    let mut files = external_files(config, "--discovery-");
+    let mut files = external_files(&ClientTls::from(&config.discovery), "--discovery-");
     let mut add = |flag, path: Option<PathBuf>| files.extend(path.map(|path| (flag, path)));
     for (side, tls) in [(Side::Client, &config.client_tls), (Side::Peer, &config.peer_tls)] {
         add(side.flag("cert-file"), tls.cert_file.clone());
@@ -75,8 +80,8 @@ pub fn configured_certificates(config: &Config) -> Vec<Expiry> {
     [read(&files), backup_cas(config)].concat()
 }
 
-fn external_files(config: &Config, flag_prefix: &str) -> Vec<(String, PathBuf)> {
-    let files = [("cert", &config.discovery.cert_file), ("cacert", &config.discovery.ca_file)];
+fn external_files(client: &ClientTls, flag_prefix: &str) -> Vec<(String, PathBuf)> {
+    let files = [("cert", &client.cert_file), ("cacert", &client.ca_file)];
     files.into_iter().filter_map(|(flag, path)| Some((format!("{flag_prefix}{flag}"), path.clone()?))).collect()
 }
 

@@ -39,7 +39,7 @@ use crate::config::tls::Side;
 use crate::config::{self, Config};
 
 pub use acceptor::{Acceptor, HandshakeInfo};
-pub use dialer::Dialer;
+pub use dialer::{ClientTls, Dialer};
 pub use identity::{ClientIdentity, Encrypted, leaf_common_name};
 pub use inventory::{Inventory, configured_certificates};
 pub use peer_only::peer_trust_excludes_clients;

@@ -150,7 +150,7 @@ impl Client {
     /// # Errors
     /// Fails if an endpoint or a TLS file is invalid.
     pub fn new(endpoints: &[String], access: Arc<ConnectOptions>, timeout: Duration) -> Result<Self, String> {
-        let remote = |endpoint: &String| Ok((endpoint.clone(), Remote::new(&access.config, endpoint)?));
+        let remote = |endpoint: &String| Ok((endpoint.clone(), Remote::new(&access.tls, endpoint)?));
         let remotes = endpoints.iter().map(remote).collect::<Result<_, String>>()?;
         let (last_error, connection_refused) = (Mutex::new(None), Notify::new());
         let dialer = Arc::new(Dialer { endpoints: remotes, next: AtomicUsize::new(0), last_error, connection_refused });
@@ -425,7 +425,7 @@ mod tests {
 
     fn anonymous_client(endpoints: &[String]) -> Client {
         let access = ConnectOptions {
-            config: Default::default(),
+            tls: Default::default(),
             transport: Endpoint::from_static("http://member"),
             dial_timeout: Duration::from_secs(60),
             identity: Identity::Anonymous,

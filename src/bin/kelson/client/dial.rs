@@ -15,7 +15,7 @@ use kelson::config::Url;
 use kelson::config::endpoint::Target;
 use kelson::internal::base::task;
 use kelson::internal::raft::transport::{self, Io};
-use kelson::internal::tls::Dialer;
+use kelson::internal::tls::{ClientTls, Dialer};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::codegen::StdError;
 use tonic::transport::{Channel, Endpoint, Error};
@@ -29,31 +29,45 @@ const BODY_BYTES_MAX: usize = 64 << 20;
 /// The client's connection preface, with an empty SETTINGS frame (RFC 9113, §3.4).
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
+/// The TLS settings that all endpoints of a client share.
+#[derive(Clone, Default)]
+pub struct TlsOptions {
+    /// The client's certificate, and the CAs that it trusts.
+    pub files: ClientTls,
+    /// True to use TLS for an endpoint without a scheme, even if `files` is empty.
+    pub is_default: bool,
+    /// The SRV discovery domain, or empty. If set, the certificate must match the domain instead of
+    /// the host, because the DNS response is untrusted.
+    pub domain: String,
+    /// Supplies the protocol versions and cipher suites, which a proxy shares with its listener.
+    pub protocol: Config,
+}
+
+impl TlsOptions {
+    fn implies_tls(&self) -> bool {
+        let ClientTls { cert_file, key_file, ca_file, skips_verification } = &self.files;
+        self.is_default || *skips_verification || [cert_file, key_file, ca_file].into_iter().any(Option::is_some)
+    }
+}
+
 /// A member's client address and the TLS settings for dialing it.
 #[derive(Clone)]
 pub struct Remote {
     /// The address to dial.
     pub url: Url,
     dialer: Option<Arc<Dialer>>,
-    /// The SRV discovery domain, or empty. If set, the certificate must match the domain instead of
-    /// the host, because the DNS response is untrusted.
+    /// See [`TlsOptions::domain`].
     domain: String,
 }
 
 impl Remote {
     /// Parses `endpoint`, whose scheme determines whether TLS is used. With no scheme or `unix:`,
-    /// TLS is used if `config.discovery` has TLS settings.
-    ///
-    /// `config.discovery` carries the files of `--cacert`, `--cert` and `--key`. If its `srv` is
-    /// set, the member's certificate must match that domain.
-    pub fn new(config: &Config, endpoint: &str) -> Result<Self, String> {
+    /// the options determine it.
+    pub fn new(options: &TlsOptions, endpoint: &str) -> Result<Self, String> {
         let Target { url, tls } = Target::parse(endpoint)?;
-        let is_tls = tls.unwrap_or_else(|| config.discovery.implies_tls());
-        let dialer = match is_tls {
-            true => Some(Arc::new(Dialer::for_cluster(config, "--").map_err(|error| error.to_string())?)),
-            false => None,
-        };
-        Ok(Self { url, dialer, domain: config.discovery.srv.clone() })
+        let dialer = || Dialer::for_client(&options.files, &options.protocol, "--").map_err(|error| error.to_string());
+        let dialer = tls.unwrap_or_else(|| options.implies_tls()).then(dialer).transpose()?;
+        Ok(Self { url, dialer: dialer.map(Arc::new), domain: options.domain.clone() })
     }
 
     /// Returns true if connections use TLS.
@@ -182,7 +196,7 @@ mod tests {
             let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
             server.serve_connection(TokioIo::new(stream), service).await
         });
-        let remote = Remote::new(&Config::default(), &format!("http://{address}")).unwrap();
+        let remote = Remote::new(&TlsOptions::default(), &format!("http://{address}")).unwrap();
         let channel = remote.connect_lazily(&Endpoint::from_static("http://member"));
         let response = HealthClient::new(channel).check(HealthCheckRequest::default()).await;
         assert_eq!(response.unwrap_err().message(), address);
@@ -191,7 +205,7 @@ mod tests {
             ("unix://localhost:20000", "http://localhost:20000/"),
             ("unix:///run/etcd.sock", "http://etcd.sock/"),
         ] {
-            assert_eq!(Remote::new(&Config::default(), endpoint).unwrap().origin().to_string(), origin);
+            assert_eq!(Remote::new(&TlsOptions::default(), endpoint).unwrap().origin().to_string(), origin);
         }
     }
 }

@@ -3,7 +3,6 @@
 use std::error::Error;
 use std::time::Duration;
 
-use kelson::Config;
 use kelson::proto::etcdserverpb::AuthenticateRequest;
 use kelson::proto::etcdserverpb::auth_client::AuthClient;
 use kelson::proto::etcdserverpb::cluster_client::ClusterClient;
@@ -15,14 +14,16 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
+use super::dial::TlsOptions;
+
 /// The error from Authenticate when auth is disabled. The client then needs no token.
 const AUTH_DISABLED: &str = "authentication is not enabled";
 
 /// The TLS settings, timeouts and credentials that all endpoints of a command share.
 #[derive(Clone)]
 pub struct ConnectOptions {
-    /// Carries the TLS files in its `discovery` field.
-    pub config: Config,
+    /// The TLS settings.
+    pub tls: TlsOptions,
     /// The HTTP/2 keepalive and frame settings.
     pub transport: Endpoint,
     /// The timeout for establishing a connection.

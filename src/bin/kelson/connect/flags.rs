@@ -4,13 +4,13 @@ use std::io::{self, BufRead, IsTerminal, Write};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kelson::Config;
-use kelson::config::Discovery;
 use kelson::config::go_parse::parse_duration_or_zero;
+use kelson::internal::tls::ClientTls;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use tonic::transport::Endpoint;
 
 use crate::args::{Flag, Matches, option, switch};
+use crate::client::dial::TlsOptions;
 use crate::client::session::{ConnectOptions, Identity};
 
 /// The connection flags. `--endpoints` must stay first.
@@ -57,17 +57,17 @@ pub fn connect_options(
         Some("") => Err(format!("empty string is passed to --{name} option")),
         path => Ok(path.map(PathBuf::from)),
     };
-    let discovery = Discovery {
+    let files = ClientTls {
         cert_file: path("cert")?,
         key_file: path("key")?,
         ca_file: path("cacert")?,
-        insecure_skip_tls_verify: matches.try_is_on("insecure-skip-tls-verify")?,
-        insecure_transport: matches.value("insecure-transport").is_none() || matches.try_is_on("insecure-transport")?,
-        ..Discovery::default()
+        skips_verification: matches.try_is_on("insecure-skip-tls-verify")?,
     };
-    if discovery.cert_file.is_some() != discovery.key_file.is_some() {
+    let is_default = matches.value("insecure-transport").is_some() && !matches.try_is_on("insecure-transport")?;
+    if files.cert_file.is_some() != files.key_file.is_some() {
         return Err("--cert and --key must be set together".to_owned());
     }
+    let tls = TlsOptions { files, is_default, ..TlsOptions::default() };
     let duration_flag = |name: &str| duration(matches, name);
     let transport = Endpoint::from_static("http://member")
         .max_frame_size(FRAME_BYTES_MAX)
@@ -77,7 +77,7 @@ pub fn connect_options(
     // 0 disables the timeout.
     let dial_timeout = duration_flag("dial-timeout")?.unwrap_or(DIAL_TIMEOUT);
     let dial_timeout = if dial_timeout.is_zero() { Duration::MAX } else { dial_timeout };
-    Ok(ConnectOptions { config: Config { discovery, ..Config::default() }, transport, dial_timeout, identity })
+    Ok(ConnectOptions { tls, transport, dial_timeout, identity })
 }
 
 /// Reads the credentials by etcdctl's rules. Calls `read_password` if a user is given without a

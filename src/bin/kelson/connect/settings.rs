@@ -207,7 +207,7 @@ fn options_from_flags(matches: &Matches) -> Result<ConnectOptions, ExitError> {
     let names = flags::FLAGS.iter().map(|flag| flag.name).filter(is_set);
     let mut access = connect_options(names.map(|name| (name, matches.text(name).to_owned())), "Password: ")?;
     if !matches.is_on("insecure-discovery") {
-        matches.text("discovery-srv").clone_into(&mut access.config.discovery.srv);
+        matches.text("discovery-srv").clone_into(&mut access.tls.domain);
     }
     Ok(access)
 }
@@ -269,7 +269,7 @@ mod tests {
             let args = ["--discovery-srv=example.com", flag].map(OsString::from).to_vec();
             let matches = Matches::parse(&[&CLIENT_ROOT], args).unwrap();
             let access = options_from_flags(&matches).unwrap();
-            Remote::new(&access.config, "http://a.example.com:2379").unwrap().server_name().to_owned()
+            Remote::new(&access.tls, "http://a.example.com:2379").unwrap().server_name().to_owned()
         };
         assert_eq!(name("--insecure-discovery=false"), "example.com");
         assert_eq!(name("--insecure-discovery"), "a.example.com");

@@ -74,8 +74,8 @@ impl Source {
 
     /// Creates a source from options that are already parsed.
     pub fn with_options(options: ConnectOptions, endpoint: &str, timeout: Option<Duration>) -> Result<Self, String> {
-        let ConnectOptions { config, transport, dial_timeout, identity } = options;
-        let (remote, transport) = (Remote::new(&config, endpoint)?, transport.connect_timeout(dial_timeout));
+        let ConnectOptions { tls, transport, dial_timeout, identity } = options;
+        let (remote, transport) = (Remote::new(&tls, endpoint)?, transport.connect_timeout(dial_timeout));
         Ok(Self {
             endpoint: endpoint.to_owned(),
             remote,

@@ -8,7 +8,6 @@ use arc_swap::ArcSwap;
 use futures_util::future::join_all;
 use http::{Request, Response};
 use http_body_util::BodyExt;
-use kelson::Config;
 use kelson::internal::logging::field_list;
 use kelson::proto::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
@@ -18,7 +17,7 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 
 use super::member::{Health, Keepalive, Member};
-use crate::client::dial::Remote;
+use crate::client::dial::{Remote, TlsOptions};
 
 /// The pause between two rounds of health probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,11 +37,11 @@ pub struct Upstream {
 
 impl Upstream {
     /// Starts with the first of the comma-separated `endpoints`.
-    pub fn new(config: &Config, endpoints: &str, keepalive: Keepalive) -> Result<Self, String> {
+    pub fn new(tls: &TlsOptions, endpoints: &str, keepalive: Keepalive) -> Result<Self, String> {
         let mut members = Vec::new();
         for endpoint in endpoints.split(',').map(str::trim).filter(|endpoint| !endpoint.is_empty()) {
-            let remote = Remote::new(config, endpoint)?;
-            if !remote.is_tls() && (config.discovery.ca_file.is_some() || config.discovery.cert_file.is_some()) {
+            let remote = Remote::new(tls, endpoint)?;
+            if !remote.is_tls() && (tls.files.ca_file.is_some() || tls.files.cert_file.is_some()) {
                 return Err(format!("--cacert and --cert do not apply to {endpoint}: use https://, or remove them"));
             }
             members.push(Arc::new(Member::new(remote, keepalive)));
@@ -139,14 +138,14 @@ impl Upstream {
 
     /// Refreshes the endpoints from the cluster's member list every `interval`, like auto-sync in
     /// etcd's client. Never returns.
-    pub async fn auto_sync(&self, config: &Config, interval: Duration) {
+    pub async fn auto_sync(&self, tls: &TlsOptions, interval: Duration) {
         loop {
             tokio::time::sleep(interval).await;
             let (member, current) = self.member();
             let mut cluster = ClusterClient::new(member.channel());
             let call = cluster.member_list(pb::MemberListRequest { linearizable: true });
             let error = match tokio::time::timeout(SYNC_TIMEOUT, call).await {
-                Ok(Ok(response)) => match self.update_members(config, &member, &response.into_inner().members) {
+                Ok(Ok(response)) => match self.update_members(tls, &member, &response.into_inner().members) {
                     Ok(()) => continue,
                     Err(error) => error,
                 },
@@ -160,13 +159,13 @@ impl Upstream {
 
     /// Replaces the endpoints with the client URLs of the started voters in `listed`. Calls stay on
     /// `current` if it is still among them. A proxy that uses only TLS skips plaintext URLs.
-    fn update_members(&self, config: &Config, current: &Arc<Member>, listed: &[pb::Member]) -> Result<(), String> {
+    fn update_members(&self, tls: &TlsOptions, current: &Arc<Member>, listed: &[pb::Member]) -> Result<(), String> {
         let known = self.members.load_full();
         let requires_tls = known.iter().all(|member| member.remote.is_tls());
         let mut members = Vec::new();
         let voters = listed.iter().filter(|member| !member.name.is_empty() && !member.is_learner);
         for url in voters.flat_map(|member| &member.client_ur_ls) {
-            let remote = Remote::new(config, url)?;
+            let remote = Remote::new(tls, url)?;
             if requires_tls && !remote.is_tls() {
                 continue;
             }
@@ -200,14 +199,14 @@ mod tests {
 
     #[tokio::test]
     async fn endpoint_synchronization_does_not_give_up_tls() {
-        let mut config = Config::default();
-        config.discovery.insecure_skip_tls_verify = true;
+        let mut tls = TlsOptions::default();
+        tls.files.skips_verification = true;
         // Connections are lazy, so nothing is dialed.
-        let upstream = Upstream::new(&config, "https://a.test:1", Keepalive::default()).unwrap();
+        let upstream = Upstream::new(&tls, "https://a.test:1", Keepalive::default()).unwrap();
         let client_ur_ls = vec!["http://b.test:1".into(), "https://b.test:2".into()];
         let listed = [pb::Member { name: "b".into(), client_ur_ls, ..pb::Member::default() }];
 
-        upstream.update_members(&config, &upstream.member().0, &listed).unwrap();
+        upstream.update_members(&tls, &upstream.member().0, &listed).unwrap();
 
         let urls: Vec<_> = upstream.members.load().iter().map(|member| member.remote.url.to_string()).collect();
         assert_eq!(urls, ["https://b.test:2"]);
@@ -219,7 +218,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = listener.local_addr().unwrap();
         let upstream =
-            Upstream::new(&Config::default(), &format!("{endpoint},{endpoint}"), Keepalive::default()).unwrap();
+            Upstream::new(&TlsOptions::default(), &format!("{endpoint},{endpoint}"), Keepalive::default()).unwrap();
         let frames = futures_util::stream::iter([Err::<Frame<Bytes>, _>(Status::cancelled("by the client"))]);
         let request = Request::post("/etcdserverpb.KV/Put").body(Body::new(StreamBody::new(frames))).unwrap();
 

@@ -16,7 +16,7 @@ use http::{HeaderValue, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use kelson::Config;
 use kelson::config::go_parse::parse_duration;
-use kelson::config::{Discovery, Log, LogLevel, Url};
+use kelson::config::{Log, LogLevel, Url};
 use kelson::internal::api::grpc::authn::GATEWAY;
 use kelson::internal::api::http::key_names;
 use kelson::internal::base::clock::Clock;
@@ -24,11 +24,12 @@ use kelson::internal::base::small_file;
 use kelson::internal::base::task;
 use kelson::internal::maintenance::certificate_expiry::ExpiryMonitor;
 use kelson::internal::metrics::{Metrics, Prefixes};
-use kelson::internal::tls::{Inventory, Transports, leaf_common_name};
+use kelson::internal::tls::{ClientTls, Inventory, Transports, leaf_common_name};
 use tonic::Status;
 use tonic::body::Body;
 
 use crate::args::{Command, Flag, Matches, env_var_suffix, option, switch};
+use crate::client::dial::TlsOptions;
 use crate::client::session::root_cause;
 use crate::process::{notify, startup};
 use crate::proxy::advertise::{self, Advertisement};
@@ -154,7 +155,9 @@ pub fn run(matches: &Matches) -> Result<ExitCode, String> {
     let level = if matches.try_is_on("debug")? { LogLevel::Debug } else { LogLevel::Info };
     startup::init_log(&Log { level, ..Config::default().log }).map_err(|error| error.to_string())?;
     reject_ignored_variables(matches)?;
-    let config = build_config(matches)?;
+    let files = member_tls(matches)?;
+    let config = listener::config(matches)?;
+    let tls = TlsOptions { files, protocol: config.clone(), ..TlsOptions::default() };
     let endpoints = matches.joined("endpoints").unwrap_or_else(|| "127.0.0.1:2379".to_owned());
     let metrics_url = matches.value("metrics-addr").filter(|url| !url.is_empty()).map(Url::parse).transpose()?;
     let sync_interval = parse_duration(matches.value("endpoints-auto-sync-interval").unwrap_or("0"))
@@ -164,9 +167,9 @@ pub fn run(matches: &Matches) -> Result<ExitCode, String> {
     let [time, timeout] = ["dial-keepalive-time", "dial-keepalive-timeout"].map(|name| keepalive_flag(matches, name));
     let keepalive = Keepalive { time: time?, timeout: timeout? };
     Ok(startup::block_on(async move {
-        let upstream = Upstream::new(&config, &endpoints, keepalive)?;
+        let upstream = Upstream::new(&tls, &endpoints, keepalive)?;
         let proxy = Proxy { upstream, advertisement, namespace, metrics: Metrics::new(&config) };
-        serve(config, Arc::new(proxy), metrics_url, sync_interval).await
+        serve(config, tls, Arc::new(proxy), metrics_url, sync_interval).await
     }))
 }
 
@@ -190,8 +193,8 @@ fn reject_ignored_variables(matches: &Matches) -> Result<(), String> {
     Ok(())
 }
 
-/// Translates the proxy's flags to a server [`Config`], which the TLS and metrics code expects.
-fn build_config(matches: &Matches) -> Result<Config, String> {
+/// Reads the TLS files for the connections to the members.
+fn member_tls(matches: &Matches) -> Result<ClientTls, String> {
     for [certificate, key] in [["cert", "key"], ["cert-file", "key-file"]] {
         let [certificate, key] = [certificate, key].map(|name| matches.value(name).unwrap_or_default());
         if certificate.is_empty() != key.is_empty() {
@@ -202,20 +205,11 @@ fn build_config(matches: &Matches) -> Result<Config, String> {
         require_empty_common_name(cert)?;
     }
     let path = |name: &str| matches.value(name).filter(|path| !path.is_empty()).map(PathBuf::from);
-    let insecure_skip_tls_verify = matches.try_is_on("insecure-skip-tls-verify")?;
-    if insecure_skip_tls_verify && path("cacert").is_some() {
+    let skips_verification = matches.try_is_on("insecure-skip-tls-verify")?;
+    if skips_verification && path("cacert").is_some() {
         return Err("--cacert conflicts with --insecure-skip-tls-verify, which verifies nothing: remove one".into());
     }
-    Ok(Config {
-        discovery: Discovery {
-            cert_file: path("cert"),
-            key_file: path("key"),
-            ca_file: path("cacert"),
-            insecure_skip_tls_verify,
-            ..Discovery::default()
-        },
-        ..listener::config(matches)?
-    })
+    Ok(ClientTls { cert_file: path("cert"), key_file: path("key"), ca_file: path("cacert"), skips_verification })
 }
 
 /// Rejects a certificate that has a common name, with etcd's error message. Members may treat the
@@ -231,13 +225,15 @@ fn require_empty_common_name(cert: &str) -> Result<(), String> {
 
 async fn serve(
     config: Config,
+    member_tls: TlsOptions,
     proxy: Arc<Proxy>,
     metrics_url: Option<Url>,
     sync_interval: Duration,
 ) -> Result<(), String> {
     let scope = Scope { has_grpc: true, has_key_names: proxy.namespace.is_empty() };
     let transports = Transports::open(&config, &Clock::system()).map_err(|error| error.to_string())?;
-    let certificates = ExpiryMonitor::new(Inventory::new(&config, &transports, "--"), Clock::system());
+    let inventory = Inventory::with_client(&config, &transports, &member_tls.files, "--");
+    let certificates = ExpiryMonitor::new(inventory, Clock::system());
     certificates.export_to(&proxy.metrics);
     let url = &config.listen_client_urls[0];
     let listener = listener::bind(url).await?;
@@ -258,7 +254,7 @@ async fn serve(
         never = listener::serve(listener, transports.client, proxy.handler(scope)) => match never {},
         never = certificates.run() => match never {},
         never = proxy.upstream.monitor() => match never {},
-        () = proxy.upstream.auto_sync(&config, sync_interval), if !sync_interval.is_zero() => {
+        () = proxy.upstream.auto_sync(&member_tls, sync_interval), if !sync_interval.is_zero() => {
             Err("endpoint synchronization stopped unexpectedly".into())
         }
         signal = crate::process::signals::shutdown_requested() => {
@@ -366,7 +362,7 @@ mod tests {
         let flags = vec![("cert", cert.clone()), ("key", "key".to_owned())];
         let config_error = |pem: String| {
             std::fs::write(&cert, pem).unwrap();
-            build_config(&Matches::from_values(flags.clone())).err()
+            member_tls(&Matches::from_values(flags.clone())).err()
         };
         let message = format!("cert has non empty Common Name (root): {cert}");
         assert_eq!(config_error(params.self_signed(&pair).unwrap().pem()), Some(message));
@@ -392,9 +388,9 @@ mod tests {
             let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
             server.serve_connection(TokioIo::new(stream), service).await
         });
-        let discovery = Discovery { insecure_skip_tls_verify: true, ..Discovery::default() };
-        let config = Config { discovery, ..Config::default() };
-        let (member, _) = Upstream::new(&config, &url, Keepalive::default()).unwrap().member();
+        let mut tls = TlsOptions::default();
+        tls.files.skips_verification = true;
+        let (member, _) = Upstream::new(&tls, &url, Keepalive::default()).unwrap().member();
         assert_eq!(member.http_get("/metrics").await.unwrap(), "etcd_server_has_leader 1\n");
     }
 }
