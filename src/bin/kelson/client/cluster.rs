@@ -6,32 +6,25 @@
 
 use std::cell::Cell;
 use std::error::Error as _;
-use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 use http::{Request, Response};
-use hyper_util::rt::TokioIo;
-use kelson::internal::raft::transport::Io;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
-use tonic::transport::Channel;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use super::dial::{self, Remote};
+use super::dial::Remote;
 use super::error::{Error, is_unavailable};
+use super::pool_dialer::PoolDialer;
 use super::session::{ConnectOptions, Identity, Session, root_cause};
 
-/// Delay after every endpoint has failed to connect, and between retries of a request without a
-/// deadline.
+/// Delay between retries of a request without a deadline.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The Go client's retry limit, and its backoff after each quorum of failed attempts.
 const ATTEMPTS_MAX: usize = 100;
@@ -40,14 +33,10 @@ const ROUND_BACKOFF: Duration = Duration::from_millis(25);
 const FIRST_RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The error that a learner returns for most RPCs. Another member can serve the request.
 const LEARNER_UNSUPPORTED: &str = "etcdserver: rpc not supported for learner";
-/// Time that a connection attempt runs alone before the next endpoint is dialed in parallel.
-const DIAL_STAGGER: Duration = Duration::from_millis(100);
-/// Time after which an endpoint that accepts connections but does not respond yields to the others.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A client for a cluster or a single member.
 pub struct Client {
-    dialer: Arc<Dialer>,
+    dialer: Arc<PoolDialer>,
     access: Arc<ConnectOptions>,
     /// Time limit for one request, including retries.
     pub timeout: Duration,
@@ -65,84 +54,9 @@ pub struct Client {
     session: Mutex<Session>,
 }
 
-struct Dialer {
-    endpoints: Vec<(String, Remote)>,
-    /// Index of the endpoint to dial first, modulo the number of endpoints.
-    next: AtomicUsize,
-    // The latest connection failure, reported to callers that time out.
-    last_error: Mutex<Option<String>>,
-    /// Notifies callers that want to fail fast when nothing listens on an endpoint.
-    connection_refused: Notify,
-}
-
 /// An RPC with its response type erased; see [`erase_response`].
 type Rpc<'b, 'a> = &'b dyn Fn(Session) -> RpcFuture<'a>;
 type RpcFuture<'a> = Pin<Box<dyn Future<Output = Result<(), Status>> + 'a>>;
-
-impl Dialer {
-    /// Returns the endpoint last connected to, or the next one to dial.
-    fn current(&self) -> &Remote {
-        &self.endpoints[self.next.load(Ordering::Relaxed) % self.endpoints.len()].1
-    }
-
-    /// Returns true if an endpoint accepts connections but does not respond, as the host of a frozen
-    /// member does. A TLS handshake has ruled that out already.
-    async fn is_silent(&self, index: usize) -> bool {
-        let remote = &self.endpoints[index % self.endpoints.len()].1;
-        !remote.is_tls() && timeout(PROBE_TIMEOUT, remote.probe()).await.is_err()
-    }
-
-    /// Connects to the first endpoint that responds. `time_limit` applies to each attempt. Retries
-    /// indefinitely, so the caller must enforce a deadline.
-    async fn dial(&self, time_limit: Duration) -> Box<dyn Io> {
-        // If all endpoints are slow, the second round takes any of them.
-        let mut skips_silent = self.endpoints.len() > 1;
-        loop {
-            let first = self.next.load(Ordering::Relaxed);
-            let dial = |index: usize| async move {
-                let dialed = timeout(time_limit, self.endpoints[index % self.endpoints.len()].1.dial()).await;
-                (
-                    index,
-                    dialed.unwrap_or_else(|_| {
-                        Err(io::Error::other(format!("connection timed out after {time_limit:?}")))
-                    }),
-                )
-            };
-            // Stagger parallel attempts, so that a slow endpoint does not delay the others.
-            let (mut dials, mut started) = (FuturesUnordered::new(), 0);
-            while started < self.endpoints.len() || !dials.is_empty() {
-                if started < self.endpoints.len() {
-                    dials.push(dial(first + started));
-                    started += 1;
-                }
-                tokio::select! {
-                    Some((index, dialed)) = dials.next() => match dialed {
-                        Ok(stream) => {
-                            if skips_silent && self.is_silent(index).await {
-                                continue;
-                            }
-                            self.next.store(index, Ordering::Relaxed);
-                            self.last_error.lock().take();
-                            return stream;
-                        }
-                        Err(error) => {
-                            let endpoint = &self.endpoints[index % self.endpoints.len()].0;
-                            *self.last_error.lock() = Some(format!("{endpoint} is unreachable: {error}"));
-                            // A missing Unix socket yields `NotFound`.
-                            if matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound) {
-                                self.connection_refused.notify_waiters();
-                            }
-                        }
-                    },
-                    () = sleep(DIAL_STAGGER), if started < self.endpoints.len() => {}
-                }
-            }
-            skips_silent = false;
-            self.next.fetch_add(1, Ordering::Relaxed);
-            sleep(RETRY_INTERVAL).await;
-        }
-    }
-}
 
 impl Client {
     /// Creates a client for `endpoints`, of which there must be one. It connects on first use.
@@ -150,11 +64,9 @@ impl Client {
     /// # Errors
     /// Fails if an endpoint or a TLS file is invalid.
     pub fn new(endpoints: &[String], access: Arc<ConnectOptions>, timeout: Duration) -> Result<Self, String> {
-        let remote = |endpoint: &String| Ok((endpoint.clone(), Remote::new(&access.tls, endpoint)?));
-        let remotes = endpoints.iter().map(remote).collect::<Result<_, String>>()?;
-        let (last_error, connection_refused) = (Mutex::new(None), Notify::new());
-        let dialer = Arc::new(Dialer { endpoints: remotes, next: AtomicUsize::new(0), last_error, connection_refused });
-        let session = Mutex::new(Session { channel: connect(&dialer, &access), token: None });
+        let remotes = endpoints.iter().map(|endpoint| Remote::new(&access.tls, endpoint)).collect::<Result<_, _>>()?;
+        let dialer = Arc::new(PoolDialer::new(remotes, access.dial_timeout));
+        let session = Mutex::new(Session { channel: dialer.channel(&access.transport), token: None });
         Ok(Self {
             dialer,
             access,
@@ -192,13 +104,12 @@ impl Client {
     /// Sends an HTTP GET request for `path` to a member.
     pub async fn http_get(&self, path: &str) -> Result<Response<Bytes>, String> {
         let future = async {
-            let stream = self.dialer.dial(self.access.dial_timeout).await;
+            let stream = self.dialer.dial().await;
             let mut request = Request::builder();
             if let Some(token) = self.session().token {
                 request = request.header("token", token.as_encoded_bytes());
             }
-            let response = dial::http_get(stream, self.dialer.current(), path, request).await;
-            response.map_err(|error| root_cause(&*error))
+            self.remote().http_get_over(stream, path, request).await.map_err(|error| root_cause(&*error))
         };
         timeout(self.timeout, future).await.unwrap_or_else(|_| Err("request timed out".to_owned()))
     }
@@ -211,8 +122,8 @@ impl Client {
     }
 
     /// The member that receives the next request.
-    pub fn remote(&self) -> &Remote {
-        self.dialer.current()
+    pub fn remote(&self) -> Arc<Remote> {
+        self.dialer.pool.current().0
     }
 
     /// Returns the latest connection failure, if any.
@@ -274,7 +185,7 @@ impl Client {
         is_idempotent: bool,
         attempts_max: usize,
     ) -> Result<(), Status> {
-        let (mut attempts, mut logins, member_count) = (0, 0, self.dialer.endpoints.len());
+        let (mut attempts, mut logins, member_count) = (0, 0, self.dialer.pool.endpoints().len());
         loop {
             let Err(status) = rpc(self.session()).await else {
                 self.is_ready.store(true, Ordering::Relaxed);
@@ -352,9 +263,9 @@ impl Client {
 
     /// Directs later requests to the next member.
     fn rotate_endpoint(&self) {
-        self.dialer.next.fetch_add(1, Ordering::Relaxed);
+        self.dialer.pool.rotate();
         self.is_ready.store(false, Ordering::Relaxed);
-        self.session.lock().channel = connect(&self.dialer, &self.access);
+        self.session.lock().channel = self.dialer.channel(&self.access.transport);
     }
 
     /// Awaits a request under the command timeout, or beyond it if `ignores_timeout` is set.
@@ -403,22 +314,10 @@ fn take_response<T>(slot: &Cell<Option<T>>) -> T {
     slot.take().expect("a successful RPC stores its response")
 }
 
-fn connect(dialer: &Arc<Dialer>, access: &ConnectOptions) -> Channel {
-    // The authority stays the same even if the dialer reaches another endpoint. Only proxies care
-    // about it, and a proxy is usually the sole endpoint.
-    let builder = access.transport.clone().origin(dialer.current().origin());
-    let (dialer, time_limit) = (dialer.clone(), access.dial_timeout);
-    builder.connect_with_connector_lazy(tower::service_fn(move |_: http::Uri| {
-        let dialer = dialer.clone();
-        async move { io::Result::Ok(TokioIo::new(dialer.dial(time_limit).await)) }
-    }))
-}
-
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
 
-    use tokio::net::TcpListener;
     use tonic::transport::Endpoint;
 
     use super::*;
@@ -444,21 +343,6 @@ mod tests {
         let response = if is_idempotent { client.call_idempotent(rpc).await } else { client.call_once(rpc).await };
         assert!(response.is_err());
         calls.get()
-    }
-
-    #[tokio::test]
-    async fn endpoint_that_accepts_but_never_responds_is_skipped() {
-        let frozen = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let healthy = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let endpoints = [&frozen, &healthy].map(|listener| listener.local_addr().unwrap().to_string());
-        tokio::spawn(async move {
-            loop {
-                drop(healthy.accept().await.unwrap());
-            }
-        });
-        let client = anonymous_client(&endpoints);
-        client.dialer.dial(Duration::from_secs(60)).await;
-        assert_eq!(client.remote().url.to_string(), format!("http://{}", endpoints[1]));
     }
 
     #[tokio::test]

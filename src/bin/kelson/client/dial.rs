@@ -21,9 +21,6 @@ use tonic::codegen::StdError;
 use tonic::transport::{Channel, Endpoint, Error};
 use tower::Service;
 
-/// gRPC metadata that makes `grpc-proxy` forward a MemberList request instead of listing itself.
-pub const REAL_MEMBERS: &str = "kelson-real-members";
-
 /// The maximum size of an HTTP response body.
 const BODY_BYTES_MAX: usize = 64 << 20;
 /// The client's connection preface, with an empty SETTINGS frame (RFC 9113, §3.4).
@@ -53,6 +50,8 @@ impl TlsOptions {
 /// A member's client address and the TLS settings for dialing it.
 #[derive(Clone)]
 pub struct Remote {
+    /// The endpoint as the user typed it.
+    pub endpoint: String,
     /// The address to dial.
     pub url: Url,
     dialer: Option<Arc<Dialer>>,
@@ -67,7 +66,7 @@ impl Remote {
         let Target { url, tls } = Target::parse(endpoint)?;
         let dialer = || Dialer::for_client(&options.files, &options.protocol, "--").map_err(|error| error.to_string());
         let dialer = tls.unwrap_or_else(|| options.implies_tls()).then(dialer).transpose()?;
-        Ok(Self { url, dialer: dialer.map(Arc::new), domain: options.domain.clone() })
+        Ok(Self { endpoint: endpoint.to_owned(), url, dialer: dialer.map(Arc::new), domain: options.domain.clone() })
     }
 
     /// Returns true if connections use TLS.
@@ -128,6 +127,41 @@ impl Remote {
         stream.read_u8().await.map(drop)
     }
 
+    /// Fetches `path` over a new connection.
+    pub async fn http_get(&self, path: &str) -> Result<Response<Bytes>, StdError> {
+        self.http_get_over(self.dial().await?, path, request::Builder::new()).await
+    }
+
+    /// Fetches `path` over `stream`, which leads to this member, with the request headers in `builder`.
+    ///
+    /// Uses HTTP/2 over TLS, where ALPN has negotiated it. Otherwise uses HTTP/1.1, because members
+    /// serve only gRPC over plaintext HTTP/2.
+    pub async fn http_get_over(
+        &self,
+        stream: Box<dyn Io>,
+        path: &str,
+        builder: request::Builder,
+    ) -> Result<Response<Bytes>, StdError> {
+        let authority = self.authority();
+        let builder = match self.is_tls() {
+            true => builder.uri(format!("https://{authority}{path}")),
+            false => builder.uri(path).header(header::HOST, authority),
+        };
+        let request = builder.body(Empty::<Bytes>::new())?;
+        let stream = TokioIo::new(stream);
+        let response = if self.is_tls() {
+            let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream).await?;
+            task::spawn(connection);
+            sender.send_request(request).await?
+        } else {
+            let (mut sender, connection) = http1::handshake(stream).await?;
+            task::spawn(connection);
+            sender.send_request(request).await?
+        };
+        let (parts, body) = response.into_parts();
+        Ok(Response::from_parts(parts, Limited::new(body, BODY_BYTES_MAX).collect().await?.to_bytes()))
+    }
+
     /// Returns the name that the member's certificate must match.
     pub fn server_name(&self) -> &str {
         match self.url.port() {
@@ -137,36 +171,6 @@ impl Remote {
             None => Path::new(self.url.host()).file_name().and_then(|name| name.to_str()).unwrap_or_default(),
         }
     }
-}
-
-/// Fetches `path` over a new connection, with the request headers in `builder`.
-///
-/// Uses HTTP/2 over TLS, where ALPN has negotiated it. Otherwise uses HTTP/1.1, because members
-/// serve only gRPC over plaintext HTTP/2.
-pub async fn http_get(
-    stream: Box<dyn Io>,
-    remote: &Remote,
-    path: &str,
-    builder: request::Builder,
-) -> Result<Response<Bytes>, StdError> {
-    let authority = remote.authority();
-    let builder = match remote.is_tls() {
-        true => builder.uri(format!("https://{authority}{path}")),
-        false => builder.uri(path).header(header::HOST, authority),
-    };
-    let request = builder.body(Empty::<Bytes>::new())?;
-    let stream = TokioIo::new(stream);
-    let response = if remote.is_tls() {
-        let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream).await?;
-        task::spawn(connection);
-        sender.send_request(request).await?
-    } else {
-        let (mut sender, connection) = http1::handshake(stream).await?;
-        task::spawn(connection);
-        sender.send_request(request).await?
-    };
-    let (parts, body) = response.into_parts();
-    Ok(Response::from_parts(parts, Limited::new(body, BODY_BYTES_MAX).collect().await?.to_bytes()))
 }
 
 #[cfg(test)]

@@ -4,6 +4,8 @@
 mod cluster;
 pub mod dial;
 mod error;
+pub mod pool;
+mod pool_dialer;
 mod requests;
 pub mod resumable_watch;
 pub mod session;

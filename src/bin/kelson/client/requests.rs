@@ -7,10 +7,8 @@ use kelson::proto::etcdserverpb::{
 };
 use prost::Message;
 use tonic::Status;
-use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 
-use super::dial::REAL_MEMBERS;
 use super::session::Session;
 use super::{Client, Error};
 
@@ -58,14 +56,9 @@ impl Client {
         self.call_idempotent(async |session| session.cluster().member_list(session.request(request)).await).await
     }
 
-    /// Lists the members without a quorum, even through a `grpc-proxy`, which would list itself.
+    /// See [`Session::real_members`].
     pub async fn real_members(&self) -> Result<MemberListResponse, Error> {
-        self.call_idempotent(async |session| {
-            let mut request = session.request(MemberListRequest { linearizable: false });
-            request.metadata_mut().insert(REAL_MEMBERS, MetadataValue::from_static("true"));
-            session.cluster().member_list(request).await
-        })
-        .await
+        self.call_idempotent(async |session| session.real_members().await).await
     }
 
     /// Returns the status of the connected member.

@@ -3,18 +3,21 @@
 use std::error::Error;
 use std::time::Duration;
 
-use kelson::proto::etcdserverpb::AuthenticateRequest;
 use kelson::proto::etcdserverpb::auth_client::AuthClient;
 use kelson::proto::etcdserverpb::cluster_client::ClusterClient;
 use kelson::proto::etcdserverpb::kv_client::KvClient;
 use kelson::proto::etcdserverpb::lease_client::LeaseClient;
 use kelson::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kelson::proto::etcdserverpb::watch_client::WatchClient;
+use kelson::proto::etcdserverpb::{AuthenticateRequest, MemberListRequest, MemberListResponse};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Request, Status};
+use tonic::{Request, Response, Status};
 
 use super::dial::TlsOptions;
+
+/// gRPC metadata that makes `grpc-proxy` forward a MemberList request instead of listing itself.
+pub const REAL_MEMBERS: &str = "kelson-real-members";
 
 /// The error from Authenticate when auth is disabled. The client then needs no token.
 const AUTH_DISABLED: &str = "authentication is not enabled";
@@ -51,6 +54,13 @@ impl Session {
         request
     }
 
+    /// Lists the members without a quorum, even through a `grpc-proxy`, which would list itself.
+    pub async fn real_members(&self) -> Result<Response<MemberListResponse>, Status> {
+        let mut request = self.request(MemberListRequest { linearizable: false });
+        request.metadata_mut().insert(REAL_MEMBERS, MetadataValue::from_static("true"));
+        self.cluster().member_list(request).await
+    }
+
     /// Returns a KV client with no response size limit.
     pub fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
@@ -76,9 +86,9 @@ impl Session {
         MaintenanceClient::new(self.channel.clone())
     }
 
-    /// Returns an Auth client.
+    /// Returns an Auth client with no response size limit.
     pub fn auth(&self) -> AuthClient<Channel> {
-        AuthClient::new(self.channel.clone())
+        AuthClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
     }
 }
 

@@ -238,7 +238,7 @@ async fn fetch_sample(client: &Client, clock: &Clock) -> Result<Sample, String> 
         Ok(status) => status,
         Err(error) if is_timeout(&error) && lacks_leader(client).await => return Err(NO_LEADER.to_owned()),
         Err(error) => {
-            return Err(certificate_alert(client.remote()).await.or_else(|| client.last_error()).unwrap_or(error));
+            return Err(certificate_alert(&client.remote()).await.or_else(|| client.last_error()).unwrap_or(error));
         }
     };
     let started_at = clock.now();

@@ -12,6 +12,8 @@ use tonic::body::Body;
 use tonic::server::Grpc;
 use tonic_prost::ProstCodec;
 
+use crate::client::session::REAL_MEMBERS;
+
 /// The path of the method.
 const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";
 const REQUEST_BYTES_MAX: usize = 4 << 10;
@@ -20,7 +22,7 @@ const EMPTY_MESSAGE: &[u8] = &[0; 5];
 
 /// Returns true for a MemberList request that does not ask for the real members.
 pub fn applies_to(request: &Request<Incoming>) -> bool {
-    request.uri().path() == MEMBER_LIST && !request.headers().contains_key(crate::client::dial::REAL_MEMBERS)
+    request.uri().path() == MEMBER_LIST && !request.headers().contains_key(REAL_MEMBERS)
 }
 
 /// The proxy's entry in the member list.

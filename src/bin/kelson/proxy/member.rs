@@ -1,4 +1,4 @@
-//! The proxy's connections to one member: forwarded calls, health probes and HTTP endpoints.
+//! The proxy's connections to one member: forwarded calls and health probes.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -21,7 +21,8 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 use tower::ServiceExt;
 
-use crate::client::dial::{self, Remote};
+use crate::client::dial::Remote;
+use crate::client::pool::Candidate;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The defaults of `--dial-keepalive-timeout`. The one for pings is etcd's.
@@ -94,6 +95,13 @@ fn probe_channel(remote: &Remote, keepalive: Keepalive) -> Channel {
     remote.connect_lazily(&endpoint().connect_timeout(timeout))
 }
 
+impl Candidate for Member {
+    /// Returns the result of the last probe.
+    fn is_ready(&self) -> bool {
+        self.is_ready.load(Ordering::Relaxed)
+    }
+}
+
 impl Member {
     /// Connects on first use. The member counts as ready until a probe fails.
     pub fn new(remote: Remote, keepalive: Keepalive) -> Self {
@@ -123,11 +131,6 @@ impl Member {
         self.calls.swap(Arc::new(Connection::new(&self.remote, self.keepalive))).aborted.cancel();
     }
 
-    /// Returns the result of the last probe.
-    pub fn is_ready(&self) -> bool {
-        self.is_ready.load(Ordering::Relaxed)
-    }
-
     /// Calls the gRPC health service, which needs no token.
     pub async fn probe(&self) -> Health {
         let mut client = HealthClient::new(Channel::clone(&self.probes.load()));
@@ -151,12 +154,6 @@ impl Member {
             _ => {}
         }
         health
-    }
-
-    /// Fetches an HTTP endpoint of the member.
-    pub async fn http_get(&self, path: &str) -> Result<Bytes, StdError> {
-        let response = dial::http_get(self.remote.dial().await?, &self.remote, path, Request::builder()).await?;
-        Ok(response.into_body())
     }
 }
 

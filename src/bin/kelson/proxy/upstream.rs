@@ -1,10 +1,8 @@
-//! Chooses the member that the proxy forwards calls to: failover and endpoint synchronization.
+//! Forwards a proxy's calls to a member, and keeps its pool up to date with probes and member lists.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
 use futures_util::future::join_all;
 use http::{Request, Response};
 use http_body_util::BodyExt;
@@ -18,6 +16,7 @@ use tonic::{Code, Status};
 
 use super::member::{Health, Keepalive, Member};
 use crate::client::dial::{Remote, TlsOptions};
+use crate::client::pool::{Candidate, Pool};
 
 /// The pause between two rounds of health probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -28,10 +27,8 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The members behind the proxy.
 pub struct Upstream {
-    /// Never empty.
-    members: ArcSwap<Vec<Arc<Member>>>,
-    /// The position of the member that gets the calls, modulo the number of members.
-    current: AtomicUsize,
+    /// Its current member gets the calls.
+    pub pool: Pool<Member>,
     keepalive: Keepalive,
 }
 
@@ -44,34 +41,18 @@ impl Upstream {
             if !remote.is_tls() && (tls.files.ca_file.is_some() || tls.files.cert_file.is_some()) {
                 return Err(format!("--cacert and --cert do not apply to {endpoint}: use https://, or remove them"));
             }
-            members.push(Arc::new(Member::new(remote, keepalive)));
+            members.push(Member::new(remote, keepalive));
         }
         if members.is_empty() {
             return Err("no endpoints found".into());
         }
-        Ok(Self { members: ArcSwap::from_pointee(members), current: AtomicUsize::new(0), keepalive })
+        Ok(Self { pool: Pool::new(members), keepalive })
     }
 
     /// Starts with the first of `remotes`, of which there must be one.
     pub fn of(remotes: impl Iterator<Item = Remote>) -> Self {
         let keepalive = Keepalive::default();
-        let members = remotes.map(|remote| Arc::new(Member::new(remote, keepalive))).collect();
-        Self { members: ArcSwap::from_pointee(members), current: AtomicUsize::new(0), keepalive }
-    }
-
-    /// Returns the current member, and its position for [`Upstream::fail_over`].
-    pub fn member(&self) -> (Arc<Member>, usize) {
-        let (members, current) = (self.members.load(), self.current.load(Ordering::Relaxed));
-        (members[current % members.len()].clone(), current)
-    }
-
-    /// Switches to the next ready member, or to the next member if none is ready. Returns `false`
-    /// if another caller has switched already.
-    pub fn fail_over(&self, current: usize) -> bool {
-        let members = self.members.load();
-        let mut positions = (1..=members.len()).map(|step| current.wrapping_add(step));
-        let next = positions.find(|index| members[index % members.len()].is_ready()).unwrap_or(current.wrapping_add(1));
-        self.current.compare_exchange(current, next, Ordering::Relaxed, Ordering::Relaxed).is_ok()
+        Self { pool: Pool::new(remotes.map(|remote| Member::new(remote, keepalive))), keepalive }
     }
 
     /// Forwards a call to the current member. If the member is unreachable, this call fails and the
@@ -82,13 +63,13 @@ impl Upstream {
         let error_slot = request_error.clone();
         let record_error = move |reason: Status| error_slot.get_or_init(|| reason).clone();
         let request = request.map(|body| Body::new(body.map_err(record_error)));
-        let (member, current) = self.member();
+        let (member, current) = self.pool.current();
         member.call(request).await.map_err(|error| {
             if let Some(status) = request_error.get() {
                 return status.clone();
             }
             // A concurrent call may have failed over already.
-            let moved = self.fail_over(current);
+            let moved = self.pool.fail_over(current);
             tracing::warn!(%error, moved, "a member cannot be reached");
             Status::unavailable(error.to_string())
         })
@@ -96,7 +77,7 @@ impl Upstream {
 
     /// Checks the cluster with a read, as etcd's proxy does. Returns the error if it is unhealthy.
     pub async fn health_error(&self) -> Option<String> {
-        let mut client = KvClient::new(self.member().0.channel());
+        let mut client = KvClient::new(self.pool.current().0.channel());
         let request = pb::RangeRequest { key: "a".into(), ..pb::RangeRequest::default() };
         match tokio::time::timeout(HEALTH_TIMEOUT, client.range(request)).await {
             Ok(Ok(_)) => None,
@@ -111,7 +92,7 @@ impl Upstream {
     /// member, because its kernel still accepts connections.
     pub async fn monitor(&self) -> ! {
         loop {
-            let members = self.members.load_full();
+            let members = self.pool.endpoints();
             if members.len() > 1 {
                 self.probe(&members).await;
             }
@@ -125,9 +106,9 @@ impl Upstream {
         if !results.contains(&Health::Ready) {
             return;
         }
-        let (member, current) = self.member();
+        let (member, current) = self.pool.current();
         if !member.is_ready() {
-            self.fail_over(current);
+            self.pool.fail_over(current);
         }
         for (member, health) in members.iter().zip(results) {
             if health == Health::Silent {
@@ -141,7 +122,7 @@ impl Upstream {
     pub async fn auto_sync(&self, tls: &TlsOptions, interval: Duration) {
         loop {
             tokio::time::sleep(interval).await;
-            let (member, current) = self.member();
+            let (member, current) = self.pool.current();
             let mut cluster = ClusterClient::new(member.channel());
             let call = cluster.member_list(pb::MemberListRequest { linearizable: true });
             let error = match tokio::time::timeout(SYNC_TIMEOUT, call).await {
@@ -152,7 +133,7 @@ impl Upstream {
                 Ok(Err(status)) => status.message().to_owned(),
                 Err(_) => format!("no response after {SYNC_TIMEOUT:?}"),
             };
-            let moved = self.fail_over(current);
+            let moved = self.pool.fail_over(current);
             tracing::info!(error, moved, "Auto sync endpoints failed.");
         }
     }
@@ -160,7 +141,7 @@ impl Upstream {
     /// Replaces the endpoints with the client URLs of the started voters in `listed`. Calls stay on
     /// `current` if it is still among them. A proxy that uses only TLS skips plaintext URLs.
     fn update_members(&self, tls: &TlsOptions, current: &Arc<Member>, listed: &[pb::Member]) -> Result<(), String> {
-        let known = self.members.load_full();
+        let known = self.pool.endpoints();
         let requires_tls = known.iter().all(|member| member.remote.is_tls());
         let mut members = Vec::new();
         let voters = listed.iter().filter(|member| !member.name.is_empty() && !member.is_learner);
@@ -182,8 +163,7 @@ impl Upstream {
         members.sort_by_key(|member| !Arc::ptr_eq(member, current));
         let urls: Vec<_> = members.iter().map(|member| member.remote.url.to_string()).collect();
         tracing::info!(fields = field_list(&[("endpoints", json!(urls))]), "the cluster's endpoints have changed");
-        self.members.store(Arc::new(members));
-        self.current.store(0, Ordering::Relaxed);
+        self.pool.replace(members);
         Ok(())
     }
 }
@@ -206,9 +186,9 @@ mod tests {
         let client_ur_ls = vec!["http://b.test:1".into(), "https://b.test:2".into()];
         let listed = [pb::Member { name: "b".into(), client_ur_ls, ..pb::Member::default() }];
 
-        upstream.update_members(&tls, &upstream.member().0, &listed).unwrap();
+        upstream.update_members(&tls, &upstream.pool.current().0, &listed).unwrap();
 
-        let urls: Vec<_> = upstream.members.load().iter().map(|member| member.remote.url.to_string()).collect();
+        let urls: Vec<_> = upstream.pool.endpoints().iter().map(|member| member.remote.url.to_string()).collect();
         assert_eq!(urls, ["https://b.test:2"]);
     }
 
@@ -221,8 +201,9 @@ mod tests {
             Upstream::new(&TlsOptions::default(), &format!("{endpoint},{endpoint}"), Keepalive::default()).unwrap();
         let frames = futures_util::stream::iter([Err::<Frame<Bytes>, _>(Status::cancelled("by the client"))]);
         let request = Request::post("/etcdserverpb.KV/Put").body(Body::new(StreamBody::new(frames))).unwrap();
+        let (_, before) = upstream.pool.current();
 
         assert_eq!(upstream.forward(request).await.unwrap_err().code(), Code::Cancelled);
-        assert_eq!(upstream.member().1, 0);
+        assert_eq!(upstream.pool.current().1, before);
     }
 }

@@ -286,10 +286,11 @@ impl Proxy {
         }
         match request.uri().path() {
             "/metrics" => {
-                let result = tokio::time::timeout(METRICS_TIMEOUT, self.upstream.member().0.http_get("/metrics")).await;
+                let (member, _) = self.upstream.pool.current();
+                let result = tokio::time::timeout(METRICS_TIMEOUT, member.remote.http_get("/metrics")).await;
                 let reason = match result {
-                    Ok(Ok(body)) if scope.has_key_names => return text_response(StatusCode::OK, body),
-                    Ok(Ok(body)) => return text_response(StatusCode::OK, without_key_names(&body)),
+                    Ok(Ok(page)) if scope.has_key_names => return text_response(StatusCode::OK, page.into_body()),
+                    Ok(Ok(page)) => return text_response(StatusCode::OK, without_key_names(page.body())),
                     Ok(Err(error)) => root_cause(&*error),
                     Err(_) => format!("no response after {METRICS_TIMEOUT:?}"),
                 };
@@ -390,7 +391,7 @@ mod tests {
         });
         let mut tls = TlsOptions::default();
         tls.files.skips_verification = true;
-        let (member, _) = Upstream::new(&tls, &url, Keepalive::default()).unwrap().member();
-        assert_eq!(member.http_get("/metrics").await.unwrap(), "etcd_server_has_leader 1\n");
+        let (member, _) = Upstream::new(&tls, &url, Keepalive::default()).unwrap().pool.current();
+        assert_eq!(member.remote.http_get("/metrics").await.unwrap().into_body(), "etcd_server_has_leader 1\n");
     }
 }

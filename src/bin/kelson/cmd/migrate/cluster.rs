@@ -6,19 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 use kelson::internal::base::clock::Clock;
 use kelson::internal::diagnosis::scrape::Scrape;
 use kelson::proto::etcdserverpb as pb;
-use pb::cluster_client::ClusterClient;
-use tonic::metadata::MetadataValue;
 
 use super::connection::{Connection, Member, MemberStatus};
 use super::error::{Error, Result};
 use super::tally::Tally;
 use crate::args::print_stderr;
-use crate::client::dial::{self, REAL_MEMBERS};
+use crate::client::pool::{Candidate, Pool, Selected, Selection};
 use crate::client::session::root_cause;
 use crate::connect::source::Source;
 
@@ -36,9 +32,11 @@ type Responses = Vec<(Connection, MemberStatus)>;
 /// The endpoints of a cluster. There is at least one.
 #[derive(Clone)]
 pub struct Cluster {
-    /// The members in the order given.
-    pub members: Arc<[Arc<Member>]>,
+    pool: Arc<Pool<Member>>,
+    tally: Arc<Tally>,
 }
+
+impl Candidate for Member {}
 
 impl fmt::Display for Cluster {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -49,19 +47,24 @@ impl fmt::Display for Cluster {
 impl Cluster {
     /// Creates a cluster without connecting to it.
     pub fn new(members: Vec<Source>) -> Self {
-        assert!(!members.is_empty(), "an empty endpoint list is rejected when it is parsed");
         let tally = Arc::<Tally>::default();
-        Self { members: members.into_iter().map(|source| Arc::new(Member { source, tally: tally.clone() })).collect() }
+        let pool = Pool::new(members.into_iter().map(|source| Member { source, tally: tally.clone() }));
+        Self { pool: Arc::new(pool), tally }
+    }
+
+    /// Returns the members in the order given.
+    pub fn members(&self) -> Arc<Vec<Arc<Member>>> {
+        self.pool.endpoints()
     }
 
     /// Returns the count of this process's calls to the cluster.
     pub fn tally(&self) -> &Arc<Tally> {
-        &self.members[0].tally
+        &self.tally
     }
 
     /// Returns the endpoints as the user typed them.
     pub fn endpoints(&self) -> Vec<String> {
-        self.members.iter().map(|member| member.endpoint.clone()).collect()
+        self.members().iter().map(|member| member.endpoint.clone()).collect()
     }
 
     /// Connects to a member that has a quorum. Prefers the leader, which the others would have to
@@ -84,7 +87,7 @@ impl Cluster {
     /// Connects to every member that has a quorum and responds within `grace` of the first one.
     /// Returns at least one, in the order of the endpoints.
     pub async fn survey(&self, grace: Duration) -> Result<Responses> {
-        Ok(self.probe_all(grace).await?.0)
+        Ok(self.probe_all(grace).await?.found)
     }
 
     /// Like [`Cluster::survey`], but if only an etcd leader responds, it waits for the members that
@@ -95,7 +98,7 @@ impl Cluster {
         let deadline = clock.now() + HASHING_FOLLOWER_TIMEOUT;
         let mut has_reported = false;
         loop {
-            let (found, silent_count) = self.probe_all(grace).await?;
+            let Selected { found, silent_count } = self.probe_all(grace).await?;
             let is_only_leader = found.iter().all(|(_, status)| status.is_etcd_leader());
             if !is_only_leader || silent_count == 0 || clock.now() >= deadline {
                 return Ok(found);
@@ -106,21 +109,10 @@ impl Cluster {
         }
     }
 
-    /// Also returns the number of members that have neither responded nor failed.
-    async fn probe_all(&self, grace: Duration) -> Result<(Responses, usize)> {
-        let mut probes: FuturesUnordered<_> = self.members.iter().cloned().map(probe).collect();
-        let mut found = Vec::new();
-        let mut failures = Vec::new();
-        while found.is_empty() {
-            match probes.next().await {
-                Some(Ok(member)) => found.push(member),
-                Some(Err(error)) => failures.push(error.to_string()),
-                None => return Err(Error::Unavailable(failures.join("; "))),
-            }
-        }
-        let others: Vec<_> = probes.by_ref().take_until(tokio::time::sleep(grace)).collect().await;
-        found.extend(others.into_iter().flatten());
-        found.sort_by_key(|(found, _)| self.members.iter().position(|member| Arc::ptr_eq(member, &found.member)));
+    /// Fails if no member responds, or if those that do belong to different clusters.
+    async fn probe_all(&self, grace: Duration) -> Result<Selected<(Connection, MemberStatus)>> {
+        let selected = self.pool.select(Selection::All { grace }, probe).await.map_err(Error::all_unavailable)?;
+        let found = &selected.found;
         let (first, first_status) = &found[0];
         if let Some((other, _)) = found.iter().find(|(_, status)| status.cluster_id() != first_status.cluster_id()) {
             return Err(Error::Fatal(format!(
@@ -129,7 +121,7 @@ impl Cluster {
                 other.endpoint()
             )));
         }
-        Ok((found, probes.len()))
+        Ok(selected)
     }
 }
 
@@ -143,13 +135,8 @@ async fn probe(member: Arc<Member>) -> Result<(Connection, MemberStatus)> {
 
 /// Sends a GET request to a member's client URL.
 pub async fn http_get(member: &Source, path: &str) -> Result<http::Response<Bytes>, String> {
-    let get = async {
-        let stream = member.remote().dial().await.map_err(|error| root_cause(&error))?;
-        let response = dial::http_get(stream, member.remote(), path, http::Request::builder()).await;
-        response.map_err(|error| root_cause(&*error))
-    };
-    let response = tokio::time::timeout(SCRAPE_TIMEOUT, get).await;
-    response.map_err(|_| format!("no response after {SCRAPE_TIMEOUT:?}"))?
+    let response = tokio::time::timeout(SCRAPE_TIMEOUT, member.remote().http_get(path)).await;
+    response.map_err(|_| format!("no response after {SCRAPE_TIMEOUT:?}"))?.map_err(|error| root_cause(&*error))
 }
 
 /// Reads a member's `/metrics`.
@@ -203,8 +190,5 @@ async fn client_urls(member: &Connection) -> Result<BTreeSet<String>> {
 
 /// Returns the cluster's members, even through a proxy that advertises itself.
 pub async fn member_list(member: &Connection) -> Result<Vec<pb::Member>> {
-    let mut request = member.request(pb::MemberListRequest::default());
-    request.metadata_mut().insert(REAL_MEMBERS, MetadataValue::from_static("true"));
-    let listed = member.call(ClusterClient::new(member.session.channel.clone()).member_list(request)).await?;
-    Ok(listed.members)
+    Ok(member.call(member.session.real_members()).await?.members)
 }

@@ -11,11 +11,7 @@ use kelson::internal::api::grpc::authn::REPLICA;
 use kelson::internal::api::grpc::maintenance::{ENCRYPTED, SOURCE_REVISION};
 use kelson::internal::state::freeze;
 use kelson::proto::etcdserverpb as pb;
-use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
-use pb::lease_client::LeaseClient;
-use pb::maintenance_client::MaintenanceClient;
-use pb::watch_client::WatchClient;
 use pb::watch_request::RequestUnion;
 use tokio::sync::oneshot;
 use tonic::metadata::MetadataValue;
@@ -170,28 +166,13 @@ impl Connection {
 
     /// Returns a client of the KV service. Reads use [`Connection::range`], which counts them.
     pub fn kv(&self) -> KvClient<Channel> {
-        KvClient::new(self.session.channel.clone()).max_decoding_message_size(usize::MAX)
+        self.session.kv()
     }
 
     /// Sends a range request. It has no timeout.
     pub async fn range(&self, range: pb::RangeRequest) -> Result<Response<pb::RangeResponse>, Status> {
         let _call = self.member.tally.start(Use::Read);
         self.kv().range(self.request(range)).await
-    }
-
-    /// Returns a client of the Lease service.
-    pub fn lease(&self) -> LeaseClient<Channel> {
-        LeaseClient::new(self.session.channel.clone()).max_decoding_message_size(usize::MAX)
-    }
-
-    /// Returns a client of the Auth service.
-    pub fn auth(&self) -> AuthClient<Channel> {
-        AuthClient::new(self.session.channel.clone()).max_decoding_message_size(usize::MAX)
-    }
-
-    /// Returns a client of the Maintenance service.
-    pub fn maintenance(&self) -> MaintenanceClient<Channel> {
-        MaintenanceClient::new(self.session.channel.clone())
     }
 
     /// Describes a failed call.
@@ -241,7 +222,7 @@ impl Connection {
         if let Some(revision) = source_revision.filter(|_| self.is_replicator) {
             request.metadata_mut().insert(SOURCE_REVISION, revision.into());
         }
-        let response = within(CALL_TIMEOUT, self.maintenance().status(request)).await;
+        let response = within(CALL_TIMEOUT, self.session.maintenance().status(request)).await;
         let response = response.map_err(|status| self.failure(&status))?;
         let is_replica = response.metadata().get(REPLICA).map(|value| value == "true");
         let is_encrypted = response.metadata().contains_key(ENCRYPTED);
@@ -250,7 +231,7 @@ impl Connection {
 
     /// Returns the authentication status, or `None` from etcd 3.4, which does not report it.
     pub async fn auth_status(&self) -> Result<Option<pb::AuthStatusResponse>> {
-        match within(CALL_TIMEOUT, self.auth().auth_status(self.request(pb::AuthStatusRequest {}))).await {
+        match within(CALL_TIMEOUT, self.session.auth().auth_status(self.request(pb::AuthStatusRequest {}))).await {
             Ok(response) => Ok(Some(response.into_inner())),
             Err(status) if status.code() == Code::Unimplemented => Ok(None),
             Err(status) => Err(self.failure(&status)),
@@ -287,7 +268,7 @@ impl Connection {
         let (guard, guard_dropped) = oneshot::channel();
         let keep_open = guard_dropped.into_stream().filter_map(|_: Result<!, _>| std::future::ready(None));
         let requests = stream::iter([create]).chain(keep_open);
-        let mut client = WatchClient::new(self.session.channel.clone()).max_decoding_message_size(usize::MAX);
+        let mut client = self.session.watch();
         let call = self.member.tally.start(Use::Watch);
         Ok(Watch { responses: self.call(client.watch(self.request(requests))).await?, _guard: guard, _call: call })
     }
@@ -296,14 +277,14 @@ impl Connection {
     pub async fn leases(&self) -> Result<BTreeSet<i64>> {
         // etcd lists the member's own state, however stale it is.
         self.revision().await?;
-        let listed = self.call(self.lease().lease_leases(self.request(pb::LeaseLeasesRequest {}))).await?;
+        let listed = self.call(self.session.lease().lease_leases(self.request(pb::LeaseLeasesRequest {}))).await?;
         Ok(listed.leases.iter().map(|lease| lease.id).collect())
     }
 
     /// Returns the TTL in seconds with which a lease was granted, or `None` if it does not exist.
     pub async fn granted_ttl(&self, id: i64) -> Result<Option<i64>> {
         let request = self.request(pb::LeaseTimeToLiveRequest { id, keys: false });
-        let lease = self.call(self.lease().lease_time_to_live(request)).await?;
+        let lease = self.call(self.session.lease().lease_time_to_live(request)).await?;
         Ok(Some(lease.granted_ttl).filter(|&ttl| ttl > 0))
     }
 

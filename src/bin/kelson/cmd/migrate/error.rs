@@ -22,6 +22,13 @@ pub enum Error {
     Fatal(String),
 }
 
+impl Error {
+    /// Combines the failures of all endpoints of a cluster.
+    pub fn all_unavailable(failures: Vec<Self>) -> Self {
+        Self::Unavailable(failures.iter().map(Self::to_string).collect::<Vec<_>>().join("; "))
+    }
+}
+
 impl From<bootstrap::Error> for Error {
     fn from(error: bootstrap::Error) -> Self {
         Self::Fatal(error.to_string())

@@ -47,7 +47,7 @@ pub async fn freeze(member: &Connection, owner: u32) -> Result<()> {
 /// is no proof: etcd 3.4 and 3.5 stop enforcing it when a NOSPACE alarm comes or goes.
 pub async fn require_frozen(member: &Connection) -> Result<()> {
     let request = member.session.request(pb::LeaseRevokeRequest { id: 0 });
-    match within(CALL_TIMEOUT, member.lease().lease_revoke(request)).await {
+    match within(CALL_TIMEOUT, member.session.lease().lease_revoke(request)).await {
         Err(status) if status.message().contains("corrupt cluster") => Ok(()),
         Err(status) if !status.message().contains("lease not found") => Err(member.failure(&status)),
         _ => Err(Error::Fatal(format!(
@@ -65,14 +65,14 @@ pub async fn lift_freeze(member: &Connection, owner: u32) -> Result<()> {
 async fn set_freeze(member: &Connection, owner: u32, action: AlarmAction) -> Result<()> {
     let pb::AlarmMember { member_id, alarm } = freeze::alarm(owner);
     let request = member.session.request(pb::AlarmRequest { action: action.into(), member_id, alarm });
-    member.call(member.maintenance().alarm(request)).await.map(drop)
+    member.call(member.session.maintenance().alarm(request)).await.map(drop)
 }
 
 /// Starts or ends replica mode on a cluster that has it. Starting needs every member.
 pub async fn set_replica(member: &mut Connection, is_replica: bool) -> Result<()> {
     let action = if is_replica { AlarmAction::Activate } else { AlarmAction::Deactivate };
     let request = marked(member.request(pb::AlarmRequest { action: action.into(), ..Default::default() }));
-    member.call(member.maintenance().alarm(request)).await?;
+    member.call(member.session.maintenance().alarm(request)).await?;
     member.is_replicator = is_replica;
     Ok(())
 }
@@ -90,7 +90,7 @@ pub struct Access {
 impl Access {
     /// Reads the settings.
     pub async fn read(member: &Connection) -> Result<Self> {
-        let mut auth = member.auth();
+        let mut auth = member.session.auth();
         let users = member.call(auth.user_list(member.request(pb::AuthUserListRequest {}))).await?.users;
         let roles = member.call(auth.role_list(member.request(pb::AuthRoleListRequest {}))).await?.roles;
         let (is_enabled, _) = auth_state(member).await?;
@@ -116,7 +116,7 @@ pub async fn auth_state(member: &Connection) -> Result<(bool, Option<u64>)> {
         return Ok((status.enabled, Some(status.auth_revision)));
     }
     // etcd 3.4 shows it only in the error of a login.
-    match within(CALL_TIMEOUT, member.auth().authenticate(pb::AuthenticateRequest::default())).await {
+    match within(CALL_TIMEOUT, member.session.auth().authenticate(pb::AuthenticateRequest::default())).await {
         Err(status) if status.message().contains("authentication is not enabled") => Ok((false, None)),
         Err(status) if !status.message().contains("authentication failed") => Err(member.failure(&status)),
         _ => Ok((true, None)),
@@ -168,7 +168,7 @@ pub async fn lock_out(member: &mut Connection) -> Result<bool> {
         return Ok(access.allows_lockout());
     }
     let password = root_password(member)?;
-    let mut auth = member.auth();
+    let mut auth = member.session.auth();
     // The marker comes first, so that an interrupted lockout is recognized.
     for name in [LOCKOUT_ROLE, ROOT] {
         let role = pb::AuthRoleAddRequest { name: name.into() };
@@ -195,10 +195,10 @@ pub async fn admit_clients(member: &mut Connection) -> Result<Vec<&'static str>>
         removed.push("replica mode");
     }
     if Access::read(member).await?.has_lockout {
-        member.call(member.auth().auth_disable(member.request(pb::AuthDisableRequest {}))).await?;
+        member.call(member.session.auth().auth_disable(member.request(pb::AuthDisableRequest {}))).await?;
         member.session.token = None;
         let marker = pb::AuthRoleDeleteRequest { role: LOCKOUT_ROLE.into() };
-        member.call_expecting("not found", member.auth().role_delete(member.request(marker))).await?;
+        member.call_expecting("not found", member.session.auth().role_delete(member.request(marker))).await?;
         removed.push("the lockout");
     }
     Ok(removed)
@@ -210,7 +210,7 @@ async fn promote(member: &Connection) -> Result<String> {
     let revision = member.revision().await?;
     let bumped = revision_bump::for_cluster(revision, &Clock::system());
     let request = pb::AlarmRequest { action: PROMOTE_REPLICA, member_id: bumped.cast_unsigned(), alarm: 0 };
-    member.call(member.maintenance().alarm(marked(member.request(request)))).await.map_err(|error| {
+    member.call(member.session.maintenance().alarm(marked(member.request(request)))).await.map_err(|error| {
         Error::Fatal(format!(
             "cannot promote the replica: {error}. Every member must be running and upgraded. If that is not \
              possible, save a snapshot of the replica and restore it"
@@ -243,7 +243,7 @@ pub async fn finish_without_source(cluster: &Cluster) -> Result<String> {
 
 /// Returns the Unix time at which a migration last told the replica its source's revision.
 async fn last_report(replica: &Cluster) -> Option<i64> {
-    let scrapes = join_all(replica.members.iter().map(|member| cluster::scrape(member))).await;
+    let scrapes = join_all(replica.members().iter().map(|member| cluster::scrape(member))).await;
     let times = scrapes.into_iter().flatten().filter_map(|scrape| scrape.sum("kelson_replica_heard_timestamp_seconds"));
     times.map(|time| time as i64).max()
 }
@@ -292,7 +292,7 @@ async fn remove_all(
 
 /// Returns the sentence that tells the operator how to lift a freeze.
 pub fn removal_hint(cluster: &Cluster) -> String {
-    let user = cluster.members[0].credentials().map(|(name, _)| format!(" --user {}", shell_quote(name)));
+    let user = cluster.members()[0].credentials().map(|(name, _)| format!(" --user {}", shell_quote(name)));
     format!(
         "To lift the freeze, run this with the same TLS flags: kelson migrate --from {} --unfreeze{}",
         shell_quote(&cluster.to_string()),

@@ -113,7 +113,7 @@ fn shows_v2_keys(status: StatusCode, body: &[u8]) -> bool {
 /// wrong address.
 pub async fn require_data(source: &Connection) -> Result<()> {
     reject_v2_keys(source).await?;
-    let mut auth = source.auth();
+    let mut auth = source.session.auth();
     let has_data = source.revision().await? > 1
         || !source.leases().await?.is_empty()
         || !source.call(auth.user_list(source.request(pb::AuthUserListRequest {}))).await?.users.is_empty()

@@ -170,7 +170,7 @@ async fn serve_clients(
     connector: Connector,
     progress: SharedProgress,
 ) -> Result<String, CommandError> {
-    if matches.is_on("fence") && !matches!(clusters.source.members[0].credentials(), Some((ROOT, _))) {
+    if matches.is_on("fence") && !matches!(clusters.source.members()[0].credentials(), Some((ROOT, _))) {
         return Err(CommandError::usage(fence::NEEDS_ROOT));
     }
     startup::init_log(&Config::default().log).map_err(CommandError::failed)?;

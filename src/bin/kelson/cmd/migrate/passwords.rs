@@ -113,5 +113,5 @@ async fn set_password(target: &Connection, name: &str, hash: &[u8]) -> Result<()
     let target = Connection::open(target.member.clone()).await?;
     let hashed_password = BASE64_STANDARD.encode(hash);
     let request = pb::AuthUserChangePasswordRequest { name: name.to_owned(), password: String::new(), hashed_password };
-    target.call(target.auth().user_change_password(target.request(request))).await.map(drop)
+    target.call(target.session.auth().user_change_password(target.request(request))).await.map(drop)
 }

@@ -44,7 +44,7 @@ impl Accounts {
     pub async fn read(member: &Connection) -> Result<Self> {
         let (is_enabled, revision) = fence::auth_state(member).await?;
         let mut accounts = Self { revision, is_enabled, users: BTreeMap::new(), roles: BTreeMap::new() };
-        let mut auth = member.auth();
+        let mut auth = member.session.auth();
         for name in member.call(auth.user_list(member.request(pb::AuthUserListRequest {}))).await?.users {
             let request = member.request(pb::AuthUserGetRequest { name: name.clone() });
             accounts.users.insert(name, member.call(auth.user_get(request)).await?.roles.into_iter().collect());

@@ -100,7 +100,7 @@ impl Reader {
             }
         };
         let response =
-            scan(member, member.maintenance().hash_kv(member.request(pb::HashKvRequest { revision }))).await?;
+            scan(member, member.session.maintenance().hash_kv(member.request(pb::HashKvRequest { revision }))).await?;
         Ok(response.map(|response| {
             // Older etcd releases hash the latest revision without setting `hash_revision`.
             let latest = response.header.map_or(0, |header| header.revision);

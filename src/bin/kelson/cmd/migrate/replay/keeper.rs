@@ -97,7 +97,7 @@ async fn renew_on_one_stream(member: &Connection, ids: &[i64]) -> Result<Vec<pb:
     let mut renewed = Vec::with_capacity(count);
     let requests: Vec<_> = ids.iter().map(|&id| pb::LeaseKeepAliveRequest { id }).collect();
     let opened =
-        within(RESPONSE_TIMEOUT, member.lease().lease_keep_alive(member.request(stream::iter(requests)))).await;
+        within(RESPONSE_TIMEOUT, member.session.lease().lease_keep_alive(member.request(stream::iter(requests)))).await;
     let mut responses = opened.map_err(|status| member.failure(&status))?.into_inner();
     while renewed.len() < count {
         let response = within(RESPONSE_TIMEOUT, responses.message()).await.map_err(|status| member.failure(&status))?;

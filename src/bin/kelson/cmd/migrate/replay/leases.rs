@@ -63,7 +63,7 @@ impl Leases<'_> {
             self.has_replaced.set(true);
         }
         let grant = self.target.request(pb::LeaseGrantRequest { id, ttl: wanted.unwrap_or(ENDED_LEASE_TTL_SECONDS) });
-        self.target.call(self.target.lease().lease_grant(grant)).await?;
+        self.target.call(self.target.session.lease().lease_grant(grant)).await?;
         Ok(true)
     }
 
@@ -73,7 +73,7 @@ impl Leases<'_> {
             return Ok(known);
         }
         let request = self.target.request(pb::LeaseGrantRequest { id: 0, ttl: 1 });
-        let probe = self.target.call(self.target.lease().lease_grant(request)).await?;
+        let probe = self.target.call(self.target.session.lease().lease_grant(request)).await?;
         self.revoke_if_empty(probe.id).await?;
         self.ttl_seconds_min.set(Some(probe.ttl));
         Ok(probe.ttl)
@@ -84,7 +84,7 @@ impl Leases<'_> {
             return Ok(false);
         }
         let request = self.target.request_at(self.revision, pb::LeaseRevokeRequest { id });
-        self.target.call_expecting("lease not found", self.target.lease().lease_revoke(request)).await?;
+        self.target.call_expecting("lease not found", self.target.session.lease().lease_revoke(request)).await?;
         Ok(true)
     }
 }
@@ -92,7 +92,7 @@ impl Leases<'_> {
 /// Returns the keys that are attached to a lease, in no particular order.
 pub async fn keys_of(member: &Connection, id: i64) -> Result<Vec<Bytes>> {
     let request = member.request(pb::LeaseTimeToLiveRequest { id, keys: true });
-    Ok(member.call(member.lease().lease_time_to_live(request)).await?.keys)
+    Ok(member.call(member.session.lease().lease_time_to_live(request)).await?.keys)
 }
 
 /// Runs `action` for all `ids`, several at a time. Returns an ID for which it returned false.

@@ -256,7 +256,12 @@ impl Replayer {
         if txns.is_empty() {
             if let Some(id) = large::ended_lease(target, revisions[0]).await? {
                 let response = target
-                    .call(target.lease().lease_revoke(target.request_at(self.revision, pb::LeaseRevokeRequest { id })))
+                    .call(
+                        target
+                            .session
+                            .lease()
+                            .lease_revoke(target.request_at(self.revision, pb::LeaseRevokeRequest { id })),
+                    )
                     .await?;
                 return self.check_applied(self.revision + 1, response.header).map(|()| 1);
             }

@@ -7,10 +7,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
 
+use crate::client::pool::Selection;
 use crate::cmd::migrate::cluster::Cluster;
 use crate::cmd::migrate::connection::Connection;
-use crate::cmd::migrate::error::Result;
+use crate::cmd::migrate::error::{Error, Result};
 use crate::cmd::migrate::tally::Tally;
+use crate::proxy::member::Member;
 use crate::proxy::upstream::Upstream;
 
 /// The headers that carry a token.
@@ -33,7 +35,7 @@ impl Backend {
     /// Creates a backend that connects on first use.
     pub fn new(cluster: &Cluster) -> Self {
         Self {
-            upstream: Upstream::of(cluster.members.iter().map(|member| member.remote().clone())),
+            upstream: Upstream::of(cluster.members().iter().map(|member| member.remote().clone())),
             has_ordered_progress: AtomicBool::new(false),
             cluster: cluster.clone(),
             raft_index: AtomicU64::new(0),
@@ -52,19 +54,15 @@ impl Backend {
         // The cluster may have been restored since it was last active.
         self.raft_index.store(0, Ordering::Relaxed);
         *self.connection.lock() = Some(login.clone());
-        let mut attempts = self.cluster.members.len();
-        loop {
-            let (member, position) = self.upstream.member();
+        let members = self.cluster.members();
+        let read = |upstream: Arc<Member>| {
+            let member = members.iter().find(|member| member.remote().url == upstream.remote.url);
             let mut connection = login.clone();
-            connection.member = self.cluster.members[position % self.cluster.members.len()].clone();
-            connection.session.channel = member.channel();
-            let Err(error) = connection.revision().await else { return Ok(()) };
-            self.upstream.fail_over(position);
-            attempts -= 1;
-            if attempts == 0 {
-                return Err(error);
-            }
-        }
+            connection.member = member.expect("the upstream has the endpoints of the cluster").clone();
+            connection.session.channel = upstream.channel();
+            async move { connection.revision().await }
+        };
+        self.upstream.pool.select(Selection::InTurn, read).await.map(drop).map_err(Error::all_unavailable)
     }
 
     /// Makes the cluster reject a token of the other side at once, so that its client logs in again.

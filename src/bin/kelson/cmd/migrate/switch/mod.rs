@@ -345,7 +345,7 @@ impl Switch {
     async fn reconnect(&self) -> Result<Connection> {
         let member = self.active().connect().await?;
         if !self.state.record.freezes.is_empty() {
-            member.call(member.maintenance().alarm(member.request(pb::AlarmRequest::default()))).await?;
+            member.call(member.session.maintenance().alarm(member.request(pb::AlarmRequest::default()))).await?;
         }
         Ok(member)
     }
