@@ -7,13 +7,12 @@ use std::time::Duration;
 
 use kelson::internal::offline::verify::{Finding, verify};
 use kelson::proto::etcdserverpb as pb;
-use pb::maintenance_client::MaintenanceClient;
 use serde_json::{Value, json};
-use tonic::Code;
+use tonic::{Code, Response, Status};
 
 use crate::args::{Command, CommandError, Flag, Matches, option, switch};
+use crate::client::same_cluster::{Witness, is_same_cluster};
 use crate::client::session::Session;
-use crate::cmd::migrate::cluster::is_same_cluster;
 use crate::common::{KEY_FILE, KMS, WRITE_OUT, encryption, is_json, json_line};
 use crate::connect::flags;
 use crate::connect::source::Source;
@@ -44,6 +43,8 @@ const WAL_DIR: Flag = option("wal-dir", "DIR", "WAL directory, if it is outside 
 /// Members under write load are rarely in step, so the comparison is retried.
 const ATTEMPTS_MAX: u32 = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Longer than a member's own request timeout, whose error says more.
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The outcome of a verification, in both output formats.
 struct Report {
@@ -105,13 +106,14 @@ fn verify_members(matches: &Matches, endpoints: &str) -> Result<Report, CommandE
     let allows_other_cluster = matches.try_is_on(OTHER_CLUSTER.name).map_err(CommandError::Usage)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| format!("cannot start the runtime: {error}"))?;
-    let (revision, hashes) = runtime.block_on(fetch_hashes(&sources))?;
+    let connections = runtime.block_on(log_in(&sources))?;
+    let (revision, hashes) = runtime.block_on(fetch_hashes(&connections))?;
     let (mut text, mut members) = (String::new(), Vec::new());
     for (Source { endpoint, .. }, pb::HashKvResponse { hash, compact_revision, .. }) in sources.iter().zip(&hashes) {
         text += &format!("{endpoint}: hash {hash} at revision {revision}, compacted at {compact_revision}\n");
         members.push(json!({ "endpoint": endpoint, "hash": hash, "compact_revision": compact_revision }));
     }
-    let has_copy = runtime.block_on(check_repeated_ids(&sources, &hashes))?;
+    let has_copy = runtime.block_on(check_repeated_ids(&connections, &hashes))?;
     let cluster_ids: BTreeSet<_> =
         hashes.iter().filter_map(|hash| Some(format!("{:x}", hash.header?.cluster_id))).collect();
     let is_split = (has_copy || cluster_ids.len() > 1) && !allows_other_cluster;
@@ -136,16 +138,16 @@ fn verify_members(matches: &Matches, endpoints: &str) -> Result<Report, CommandE
 
 /// Fails if two endpoints lead to one member. Returns true if two members have the same IDs, as a
 /// restored copy and its original can.
-async fn check_repeated_ids(sources: &[Source], hashes: &[pb::HashKvResponse]) -> Result<bool, String> {
+async fn check_repeated_ids(connections: &[Connection<'_>], hashes: &[pb::HashKvResponse]) -> Result<bool, String> {
     let ids = |index: usize| hashes[index].header.map(|header| (header.cluster_id, header.member_id));
     let mut has_copy = false;
-    for (index, source) in sources.iter().enumerate() {
+    for (index, connection) in connections.iter().enumerate() {
         let Some(earlier) = (0..index).find(|&earlier| ids(earlier) == ids(index)) else { continue };
-        if is_same_cluster(&sources[earlier], source).await? {
+        if is_same_cluster(&connections[earlier], connection).await? {
             return Err(format!(
                 "{} and {} lead to the same member, which would be compared with itself: list each member once, by \
                  its own address",
-                sources[earlier].endpoint, source.endpoint
+                connections[earlier].source.endpoint, connection.source.endpoint
             ));
         }
         has_copy = true;
@@ -154,22 +156,18 @@ async fn check_repeated_ids(sources: &[Source], hashes: &[pb::HashKvResponse]) -
 }
 
 /// Returns a common revision and each member's hash at it, all with the same compaction revision.
-async fn fetch_hashes(sources: &[Source]) -> Result<(i64, Vec<pb::HashKvResponse>), String> {
-    let mut sessions = Vec::new();
-    for source in sources {
-        sessions.push((source, source.log_in().await?));
-    }
+async fn fetch_hashes(connections: &[Connection<'_>]) -> Result<(i64, Vec<pb::HashKvResponse>), String> {
     let mut last_error = None;
     for _ in 0..ATTEMPTS_MAX {
         let mut revision = i64::MAX;
-        for (source, session) in &sessions {
-            revision = revision.min(fetch_revision(source, session).await?);
+        for connection in connections {
+            revision = revision.min(connection.status().await?.header.map_or(0, |header| header.revision));
         }
         let mut hashes = Vec::new();
         last_error = None;
-        for (source, session) in &sessions {
+        for Connection { source, session } in connections {
             let request = session.request(pb::HashKvRequest { revision });
-            match MaintenanceClient::new(session.channel.clone()).hash_kv(request).await {
+            match session.maintenance().hash_kv(request).await {
                 Ok(response) => hashes.push(response.into_inner()),
                 Err(status) => match status.code() {
                     // The member has compacted the revision or has not reached it.
@@ -181,7 +179,7 @@ async fn fetch_hashes(sources: &[Source]) -> Result<(i64, Vec<pb::HashKvResponse
                 },
             }
         }
-        if hashes.len() == sources.len()
+        if hashes.len() == connections.len()
             && hashes.iter().all(|hash| hash.compact_revision == hashes[0].compact_revision)
         {
             return Ok((revision, hashes));
@@ -193,9 +191,44 @@ async fn fetch_hashes(sources: &[Source]) -> Result<(i64, Vec<pb::HashKvResponse
     }))
 }
 
-/// Returns a member's current revision.
-async fn fetch_revision(source: &Source, session: &Session) -> Result<i64, String> {
-    let status = MaintenanceClient::new(session.channel.clone()).status(session.request(pb::StatusRequest {})).await;
-    let status = status.map_err(|status| source.describe_error(&status))?.into_inner();
-    Ok(status.header.map_or(0, |header| header.revision))
+async fn log_in(sources: &[Source]) -> Result<Vec<Connection<'_>>, String> {
+    let mut connections = Vec::new();
+    for source in sources {
+        connections.push(Connection { source, session: source.log_in().await? });
+    }
+    Ok(connections)
+}
+
+/// A member whose hash is compared.
+struct Connection<'a> {
+    source: &'a Source,
+    session: Session,
+}
+
+impl Connection<'_> {
+    async fn status(&self) -> Result<pb::StatusResponse, String> {
+        let status = self.session.maintenance().status(self.session.request(pb::StatusRequest {})).await;
+        status.map(Response::into_inner).map_err(|status| self.source.describe_error(&status))
+    }
+
+    /// Waits for the response to a call that may need a quorum.
+    async fn call<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, String> {
+        let response = tokio::time::timeout(CALL_TIMEOUT, call).await;
+        let response = response.map_err(|_| format!("{}: no response after {CALL_TIMEOUT:?}", self.source.endpoint))?;
+        response.map(Response::into_inner).map_err(|status| self.source.describe_error(&status))
+    }
+}
+
+impl Witness for Connection<'_> {
+    type Error = String;
+
+    async fn current_status(&self) -> Result<pb::StatusResponse, String> {
+        let read = pb::RangeRequest { key: vec![0].into(), count_only: true, ..Default::default() };
+        self.call(self.session.kv().range(self.session.request(read))).await?;
+        self.status().await
+    }
+
+    async fn members(&self) -> Result<Vec<pb::Member>, String> {
+        Ok(self.call(self.session.real_members()).await?.members)
+    }
 }

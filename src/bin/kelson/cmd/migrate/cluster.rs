@@ -1,6 +1,5 @@
 //! One side of a migration: a list of endpoints, and the choice of the member to talk to.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +14,7 @@ use super::error::{Error, Result};
 use super::tally::Tally;
 use crate::args::print_stderr;
 use crate::client::pool::{Candidate, Pool, Selected, Selection};
+use crate::client::same_cluster::{Witness, is_same_cluster};
 use crate::client::session::root_cause;
 use crate::connect::source::Source;
 
@@ -148,32 +148,22 @@ pub async fn scrape(member: &Source) -> Result<Scrape, String> {
     }
 }
 
-/// Returns true if both endpoints lead to one cluster.
-pub async fn is_same_cluster(one: &Source, other: &Source) -> Result<bool, String> {
-    let connect = async |member: &Source| Cluster::new(vec![member.clone()]).connect().await;
-    let compare = async { share_cluster(&connect(one).await?, &connect(other).await?).await };
-    compare.await.map_err(|error| error.to_string())
-}
+impl Witness for Connection {
+    type Error = Error;
 
-/// Returns true if both connections lead to one cluster. Writes to neither.
-///
-/// A restored copy can have its source's IDs, and two hosts can both advertise `localhost`. The
-/// target's Raft position must therefore also lie between two readings of the source's.
-async fn share_cluster(source: &Connection, target: &Connection) -> Result<bool> {
-    let position = async |member: &Connection| {
-        member.revision().await?;
-        let status = member.status().await?;
-        Ok::<_, Error>((status.cluster_id(), status.response.raft_term, status.response.raft_index))
-    };
-    let before = position(source).await?;
-    let between = position(target).await?;
-    let after = position(source).await?;
-    Ok((before..=after).contains(&between) && !client_urls(source).await?.is_disjoint(&client_urls(target).await?))
+    async fn current_status(&self) -> Result<pb::StatusResponse> {
+        self.revision().await?;
+        Ok(self.status().await?.response)
+    }
+
+    async fn members(&self) -> Result<Vec<pb::Member>> {
+        member_list(self).await
+    }
 }
 
 /// Fails if both connections lead to one cluster.
 pub async fn require_distinct(source: &Connection, target: &Connection) -> Result<()> {
-    if !share_cluster(source, target).await? {
+    if !is_same_cluster(source, target).await? {
         return Ok(());
     }
     Err(Error::Fatal(format!(
@@ -182,10 +172,6 @@ pub async fn require_distinct(source: &Connection, target: &Connection) -> Resul
         source.endpoint(),
         target.endpoint()
     )))
-}
-
-async fn client_urls(member: &Connection) -> Result<BTreeSet<String>> {
-    Ok(member_list(member).await?.into_iter().flat_map(|member| member.client_ur_ls).collect())
 }
 
 /// Returns the cluster's members, even through a proxy that advertises itself.

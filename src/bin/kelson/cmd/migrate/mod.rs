@@ -8,7 +8,7 @@
 //! A migration ends with `finish` or with a `switch`. Both rest on one rule: a revision never has
 //! two meanings. The source is frozen (`fence`) before the copy issues a revision of its own.
 
-pub mod cluster;
+mod cluster;
 mod connection;
 mod directory;
 mod error;
