@@ -22,6 +22,7 @@ use tonic_health::pb::health_client::HealthClient;
 use super::dial::Remote;
 use super::error::{Error, is_unavailable};
 use super::pool_dialer::PoolDialer;
+use super::retry::{Backoff, Retry};
 use super::session::{ConnectOptions, Identity, Session, root_cause};
 
 /// Delay between retries of a request without a deadline.
@@ -149,7 +150,7 @@ impl Client {
         rpc: impl AsyncFn(Session) -> Result<tonic::Response<T>, Status>,
     ) -> Result<T, Error> {
         let slot = Cell::new(None);
-        self.await_response(self.send_with_retries(&erase_response(&rpc, &slot), true, ATTEMPTS_MAX)).await?;
+        self.await_response(self.send_with_retries(&erase_response(&rpc, &slot), true, self.go_retry())).await?;
         Ok(take_response(&slot))
     }
 
@@ -170,41 +171,36 @@ impl Client {
         rpc: impl AsyncFn(Session) -> Result<tonic::Response<T>, Status>,
     ) -> Result<T, Error> {
         let slot = Cell::new(None);
-        self.send_with_retries(&erase_response(&rpc, &slot), true, usize::MAX).await?;
+        let retry = Retry::new(usize::MAX, Backoff::Constant(RETRY_INTERVAL));
+        self.send_with_retries(&erase_response(&rpc, &slot), true, retry).await?;
         Ok(take_response(&slot))
+    }
+
+    /// Returns the retries of the Go client, which backs off after each quorum of failed attempts.
+    fn go_retry(&self) -> Retry {
+        let quorum = self.dialer.pool.endpoints().len() / 2 + 1;
+        Retry::new(ATTEMPTS_MAX, Backoff::PerRound { attempts: quorum, delay: ROUND_BACKOFF })
     }
 
     async fn send_once(&self, rpc: Rpc<'_, '_>) -> Result<(), Status> {
         self.wait_ready().await;
-        self.send_with_retries(rpc, false, ATTEMPTS_MAX).await
+        self.send_with_retries(rpc, false, self.go_retry()).await
     }
 
-    async fn send_with_retries(
-        &self,
-        rpc: Rpc<'_, '_>,
-        is_idempotent: bool,
-        attempts_max: usize,
-    ) -> Result<(), Status> {
-        let (mut attempts, mut logins, member_count) = (0, 0, self.dialer.pool.endpoints().len());
+    async fn send_with_retries(&self, rpc: Rpc<'_, '_>, is_idempotent: bool, mut retry: Retry) -> Result<(), Status> {
+        let member_count = self.dialer.pool.endpoints().len();
+        let mut logins = 0;
         loop {
             let Err(status) = rpc(self.session()).await else {
                 self.is_ready.store(true, Ordering::Relaxed);
                 return Ok(());
             };
-            attempts += 1;
             let needs_login = self.is_auth_stale(&status) && logins < ATTEMPTS_MAX;
             let is_retryable =
                 is_idempotent && is_unavailable(&status) || member_count > 1 && status.message() == LEARNER_UNSUPPORTED;
-            if attempts == attempts_max || !needs_login && !is_retryable {
+            if !(needs_login || is_retryable) || !retry.wait().await {
                 return Err(status);
             }
-            sleep(match attempts % (member_count / 2 + 1) {
-                // Without a deadline, back off after every attempt.
-                _ if attempts_max == usize::MAX => RETRY_INTERVAL,
-                0 => ROUND_BACKOFF,
-                _ => Duration::ZERO,
-            })
-            .await;
             if needs_login {
                 logins += 1;
                 if let Err(Error::Refused(rejection)) = self.log_in(self.timeout).await {

@@ -8,6 +8,7 @@ pub mod pool;
 mod pool_dialer;
 mod requests;
 pub mod resumable_watch;
+pub mod retry;
 pub mod same_cluster;
 pub mod session;
 

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use tonic::{Code, Response, Status};
 
 use crate::args::{Command, CommandError, Flag, Matches, option, switch};
+use crate::client::retry::{Backoff, Retry};
 use crate::client::same_cluster::{Witness, is_same_cluster};
 use crate::client::session::Session;
 use crate::common::{KEY_FILE, KMS, WRITE_OUT, encryption, is_json, json_line};
@@ -41,7 +42,7 @@ const OTHER_CLUSTER: Flag =
 const WAL_DIR: Flag = option("wal-dir", "DIR", "WAL directory, if it is outside the data directory.");
 
 /// Members under write load are rarely in step, so the comparison is retried.
-const ATTEMPTS_MAX: u32 = 20;
+const ATTEMPTS_MAX: usize = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Longer than a member's own request timeout, whose error says more.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -157,14 +158,14 @@ async fn check_repeated_ids(connections: &[Connection<'_>], hashes: &[pb::HashKv
 
 /// Returns a common revision and each member's hash at it, all with the same compaction revision.
 async fn fetch_hashes(connections: &[Connection<'_>]) -> Result<(i64, Vec<pb::HashKvResponse>), String> {
-    let mut last_error = None;
-    for _ in 0..ATTEMPTS_MAX {
+    let mut retry = Retry::new(ATTEMPTS_MAX, Backoff::Constant(RETRY_DELAY));
+    loop {
         let mut revision = i64::MAX;
         for connection in connections {
             revision = revision.min(connection.status().await?.header.map_or(0, |header| header.revision));
         }
         let mut hashes = Vec::new();
-        last_error = None;
+        let mut last_error = None;
         for Connection { source, session } in connections {
             let request = session.request(pb::HashKvRequest { revision });
             match session.maintenance().hash_kv(request).await {
@@ -184,11 +185,12 @@ async fn fetch_hashes(connections: &[Connection<'_>]) -> Result<(i64, Vec<pb::Ha
         {
             return Ok((revision, hashes));
         }
-        tokio::time::sleep(RETRY_DELAY).await;
+        if !retry.wait().await {
+            let reason =
+                "the members did not reach a common revision and compaction revision; check for a lagging member";
+            return Err(last_error.unwrap_or_else(|| reason.to_owned()));
+        }
     }
-    Err(last_error.unwrap_or_else(|| {
-        "the members did not reach a common revision and compaction revision; check for a lagging member".to_owned()
-    }))
 }
 
 async fn log_in(sources: &[Source]) -> Result<Vec<Connection<'_>>, String> {

@@ -3,22 +3,24 @@
 use std::time::Duration;
 
 use crate::client::Error;
+use crate::client::retry::{Backoff, Retry};
 
 /// The server has not executed a request that fails with this message, so a write can be repeated.
 const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests";
 const DELAY: Duration = Duration::from_millis(500);
 /// The retries of one request end after five minutes.
-const RETRIES_MAX: u32 = 600;
+const ATTEMPTS_MAX: usize = 600;
 
 /// Repeats `request` while the server asks the client to wait.
 pub(super) async fn with_backoff<T, F: Future<Output = Result<T, Error>>>(request: impl Fn() -> F) -> Result<T, Error> {
-    for _ in 0..RETRIES_MAX {
-        match request().await {
-            Err(error) => wait_if_throttled(error).await?,
-            response => return response,
+    let mut retry = Retry::new(ATTEMPTS_MAX, Backoff::Constant(DELAY));
+    loop {
+        let response = request().await;
+        let is_throttled = response.as_ref().is_err_and(|error| error.has_message(TOO_MANY_REQUESTS));
+        if !is_throttled || !retry.wait().await {
+            return response;
         }
     }
-    request().await
 }
 
 /// Waits if `error` asks for it, and returns any other error.

@@ -24,6 +24,7 @@ use super::scan::{Difference, Differences, is_same};
 use super::{Keys, failure, live};
 use crate::args::ExitError;
 use crate::args::quote::quote;
+use crate::client::retry::{Backoff, Retry};
 use crate::client::{Client, Error};
 
 /// Limit on the transactions in flight.
@@ -31,7 +32,7 @@ const BATCH_KEYS_MAX: usize = 128;
 /// A batch ends with the key that reaches this size.
 const BATCH_BYTES: usize = 2 << 20;
 /// Limit on the attempts to write a key.
-const ATTEMPTS_MAX: u32 = 10;
+const ATTEMPTS_MAX: usize = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 const LEASE_NOT_FOUND: &str = "etcdserver: requested lease not found";
@@ -133,7 +134,8 @@ impl<'a> Writer<'a> {
     /// Writes the keys of a batch concurrently, and retries until each has an outcome.
     async fn settle(&mut self, batch: &[Difference]) -> Result<(), ExitError> {
         let (mut pending, mut reason) = (Vec::from_iter(batch), "a comparison keeps failing".to_owned());
-        for attempt in 1..=ATTEMPTS_MAX {
+        let mut retry = Retry::new(ATTEMPTS_MAX, Backoff::Linear(RETRY_DELAY));
+        loop {
             let writes = self.select_writes(std::mem::take(&mut pending)).await?;
             let requests = writes.iter().map(|one| {
                 guarded_write(one.key(), mod_revision(&one.new), one.old.as_ref().map(|old| (old.value(), old.lease())))
@@ -168,9 +170,10 @@ impl<'a> Writer<'a> {
             if pending.is_empty() || result.is_err() {
                 return result;
             }
-            tokio::time::sleep(RETRY_DELAY * attempt).await;
+            if !retry.wait().await {
+                return Err(failure(reason));
+            }
         }
-        Err(failure(reason))
     }
 
     /// Returns the keys to write, and reports the others.
