@@ -755,10 +755,10 @@ async fn run_standby(program: &Path) {
     source.connect().await.assert_continues_after(last).await;
     reaches(last + 1).await;
     let mut asking = TcpStream::connect(page.strip_prefix("http://").unwrap()).await.unwrap();
-    asking.write_all(b"GET /metrics HTTP/1.1\r\nhost: here\r\n\r\n").await.unwrap();
+    asking.write_all(b"GET /metrics HTTP/1.1\r\nhost: here\r\nconnection: close\r\n\r\n").await.unwrap();
     let mut shown = String::new();
     asking.read_to_string(&mut shown).await.unwrap();
-    assert!(shown.starts_with("HTTP/1.0 200 OK") && shown.contains("kelson_standby_source_revision "), "{shown}");
+    assert!(shown.starts_with("HTTP/1.1 200 OK") && shown.contains("kelson_standby_source_revision "), "{shown}");
 
     for round in 0..3 {
         // Kill the source during writes and restart it.

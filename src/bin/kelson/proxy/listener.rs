@@ -1,5 +1,5 @@
 //! The client side of a proxy: its TLS flags, its connections and its HTTP responses. Used by
-//! `grpc-proxy` and by `migrate --listen-addr`.
+//! `grpc-proxy`, and by `migrate` for its proxy and its metrics.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -1,60 +1,36 @@
 //! `kelson migrate --listen-metrics-urls`: serves replication progress to Prometheus.
-//!
-//! The server speaks HTTP/1.0 and handles one client at a time, which is enough for a few small
-//! scrapes per minute.
 
-use std::io;
-use std::time::Duration;
+use std::sync::Arc;
 
+use futures_util::{FutureExt, future};
+use http::{HeaderValue, Response, StatusCode, header};
 use kelson::config::Url;
-use kelson::internal::net::socket::skip_aborted;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
+use tonic::body::Body;
 
 use super::progress::SharedProgress;
-
-/// Time limit per client, because a slow client blocks all others.
-const CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
-const REQUEST_BYTES_MAX: usize = 16 << 10;
+use crate::proxy::listener::{self, text_response};
 
 /// Binds the address in `url`.
 pub async fn listen(url: &str) -> Result<TcpListener, String> {
-    let flag_error = |reason: &dyn std::fmt::Display| format!("--listen-metrics-urls {url}: {reason}");
+    let flag_error = |reason: &str| format!("--listen-metrics-urls {url}: {reason}");
     let address = Url::parse(url).map_err(|error| flag_error(&error))?;
     if !url.starts_with("http://") {
-        return Err(flag_error(&"expected a single http:// URL"));
+        return Err(flag_error("expected a single http:// URL"));
     }
-    let bound = TcpListener::bind((address.host(), address.port().unwrap_or(0))).await;
-    bound.map_err(|error| flag_error(&error))
+    listener::bind(&address).await.map_err(|error| flag_error(&error))
 }
 
 /// Responds to every request with the current figures.
-pub async fn serve(listener: TcpListener, progress: SharedProgress) {
-    loop {
-        let Ok((client, _)) = skip_aborted(|| listener.accept()).await else {
-            // Back off: the process may be out of file descriptors.
-            tokio::time::sleep(CLIENT_TIMEOUT).await;
-            continue;
-        };
-        // A client that disconnects or times out needs no handling.
-        drop(tokio::time::timeout(CLIENT_TIMEOUT, respond(client, &progress)).await);
-    }
+pub async fn serve(socket: TcpListener, progress: SharedProgress) {
+    listener::serve(socket, None, Arc::new(move |_, _| future::ready(respond(&progress)).boxed())).await
 }
 
-async fn respond(mut client: TcpStream, progress: &SharedProgress) -> io::Result<()> {
-    let mut request = Vec::new();
-    while !request.ends_with(b"\r\n\r\n") && request.len() < REQUEST_BYTES_MAX {
-        if client.read_buf(&mut request).await? == 0 {
-            return Ok(());
-        }
-    }
-    let metrics = progress.lock().metrics();
-    let (status, body) = match metrics {
-        Some(body) => ("200 OK", body),
-        None => ("503 Service Unavailable", "the source cluster has not responded yet\n".to_owned()),
+fn respond(progress: &SharedProgress) -> Response<Body> {
+    let Some(metrics) = progress.lock().metrics() else {
+        return text_response(StatusCode::SERVICE_UNAVAILABLE, "the source cluster has not responded yet\n");
     };
-    let headers =
-        format!("HTTP/1.0 {status}\r\ncontent-type: text/plain; version=0.0.4\r\ncontent-length: {}", body.len());
-    client.write_all(format!("{headers}\r\n\r\n{body}").as_bytes()).await?;
-    client.shutdown().await
+    let mut response = text_response(StatusCode::OK, metrics);
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(prometheus::TEXT_FORMAT));
+    response
 }
