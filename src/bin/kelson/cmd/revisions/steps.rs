@@ -47,11 +47,12 @@ pub(super) struct Reviewed {
 }
 
 impl<'a> Steps<'a> {
-    /// Returns the flags, apart from those of the plan, that determine the writes.
+    /// Returns the flags that apply or resume the plan with the same writes.
     pub fn flags(&self) -> String {
         let switches = [DELETE_NEW, SKIP_REFUSED].into_iter().filter(|flag| self.matches.is_on(flag.name));
         let keys = self.matches.value(API_SERVER_KEY.name).map(|names| format!(" --api-server-key {}", quote(names)));
-        switches.map(|flag| format!(" --{}", flag.name)).chain(keys).collect()
+        let options: String = switches.map(|flag| format!(" --{}", flag.name)).chain(keys).collect();
+        self.plan.flags() + &options
     }
 
     /// Finds the writes without printing them.
@@ -107,8 +108,9 @@ impl<'a> Steps<'a> {
         self.manager(objects).check(server, &self.scope.keys(), &objects.absent_keys()).await
     }
 
-    /// Writes the keys, and checks that the Kubernetes objects among them stay. `flags` resume the plan.
-    pub async fn apply(&mut self, Reviewed { mut objects, .. }: Reviewed, flags: &str) -> Result<Report, ExitError> {
+    /// Writes the keys, and checks that the Kubernetes objects among them stay.
+    pub async fn apply(&mut self, Reviewed { mut objects, .. }: Reviewed) -> Result<Report, ExitError> {
+        let flags = self.flags();
         let mut report = Report::new(self.output);
         let mut written = HashSet::new();
         let mut add = |difference: &Difference, outcome: Outcome| {

@@ -13,7 +13,7 @@ use super::scan::Source;
 use super::scope::{ETCD_PREFIX, NAMESPACE, Scope};
 use super::server::{self, ALLOW_STALL, ETCD_REVISIONS_MAX, Server};
 use super::state::{Origin, check_end};
-use super::steps::{API_SERVER_KEY, DELETE_NEW, SKIP_REFUSED, Steps};
+use super::steps::{API_SERVER_KEY, DELETE_NEW, Reviewed, SKIP_REFUSED, Steps};
 use super::writer::Outcome;
 use super::{FROM, Keys, Output, PREFIX, archive, failure, live, moment, parse_point, warn};
 use crate::args::{Command, ExitError, Matches, option, switch};
@@ -71,18 +71,46 @@ With --write-out json (-w json), prints one JSON object per line.",
     ..Command::EMPTY
 };
 
+/// The action that the flags select.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Plan,
+    Confirm,
+    Apply,
+}
+
+/// The flags that are validated before the command connects.
+struct Request {
+    scope: Scope,
+    mode: Mode,
+    /// The value of `--to`.
+    typed_point: Option<RestorePoint>,
+    /// The value of `--planned-at`.
+    named_at: Option<i64>,
+}
+
+/// An undo that has connected to its cluster.
+struct Undo<'a> {
+    matches: &'a Matches,
+    request: &'a Request,
+    client: &'a Client,
+    server: Server,
+    plans: Plans<'a>,
+}
+
+/// A plan, and the inputs of its steps.
+struct Prepared<'a> {
+    plan: Plan,
+    /// True if an earlier command made the plan, so that the operator has seen it.
+    was_reviewed: bool,
+    source: Source<'a>,
+    selection: Selection,
+    deletions: Deletions,
+}
+
 async fn run(matches: Matches) -> Result<(), ExitError> {
-    let scope = Scope::new(&matches)?;
-    let keys = scope.keys();
-    let (is_applying, is_asking) = (matches.is_on("apply"), matches.is_on("confirm"));
-    if is_applying && is_asking {
-        return Err(failure("pass either --apply or --confirm"));
-    }
-    let typed_point = matches.value("to").map(|text| parse_point("--to", text)).transpose()?;
-    if typed_point.is_none() && scope.anchor().is_none() {
-        return Err(failure("--prefix requires --to, which kelson history helps to find"));
-    }
-    let named_at = matches.value("planned-at").map(parse_planned_at).transpose()?;
+    let request = Request::new(&matches)?;
+    let scope = &request.scope;
     let settings = Settings::new(&matches).await?;
     let output = Output::new(&settings)?;
     let mut client = settings.client(&settings.endpoints).await?;
@@ -90,121 +118,181 @@ async fn run(matches: Matches) -> Result<(), ExitError> {
         // The server may have accepted values above the client's default limit.
         client.bytes_max[0] = usize::MAX;
     }
-    let cluster_id = live::header(&client, &keys).await?.cluster_id;
+    let cluster_id = live::header(&client, &scope.keys()).await?.cluster_id;
     let server = server::identify(&client).await?;
-    let (point, to) = match (typed_point, scope.anchor()) {
-        (Some(point), _) => (point, matches.text("to").to_owned()),
-        (None, key) => {
-            let revision = moment::before_deletion(&matches, &client, &key.unwrap_or_default()).await?;
-            (RestorePoint::Revision(revision), revision.to_string())
-        }
-    };
-    let has_source = matches.is_given(FROM.name);
-    let has_foreign_source = has_source && matches.is_on("allow-other-cluster");
-    let plans = Plans::new(cluster_id, &scope, &to, server.etcd_bytes(), has_foreign_source);
-    let saved = if is_applying { select_plan(&plans, &scope, point, named_at)? } else { None };
-    let point = saved.as_ref().map_or(point, |plan| RestorePoint::Revision(plan.to));
-    let reviewed_at = saved.as_ref().map(|plan| plan.planned_at).or(named_at);
+    let (point, to) = request.restore_point(&matches, &client).await?;
+    let has_foreign_source = matches.is_given(FROM.name) && matches.is_on("allow-other-cluster");
+    let plans = Plans::new(cluster_id, scope, &to, server.etcd_bytes(), has_foreign_source);
+    let undo = Undo { matches: &matches, request: &request, client: &client, server, plans };
 
-    let load = async {
-        let source = open_source(&matches, &client, &keys, point).await?;
-        let selection = match &scope.namespace {
-            Some(name) => Selection::of_namespace(&scope.root(), name, &source, &Source::Cluster(&client, 0)).await?,
-            None => Selection::of(keys.clone()),
-        };
-        Ok::<_, ExitError>((source, selection))
-    };
-    // Loading a backup can take longer than the cluster retains a revision. So the watch of an
-    // earlier plan starts before the load, and a new plan takes its revision after the load.
-    let mut deletions = None;
-    let (source, selection) = match reviewed_at {
-        Some(revision) => {
-            let revisions_since = check_plan_revision(&client, &keys, revision).await? - revision;
-            if !matches.is_on(ALLOW_STALL.name) {
-                check_watch_cost(&server, revisions_since, plans.etcd_bytes_at(revision))?;
-            }
-            deletions.insert(Deletions::after(revision, &keys)).read_during(&client, load).await?
-        }
-        None => load.await?,
-    };
-    let planned_at = match reviewed_at {
-        Some(revision) => revision,
-        None => live::header(&client, &keys).await?.revision,
-    };
-    let revision = source.revision();
-    // The backup of an idle cluster ends early too, but lacks nothing.
-    if let Source::Archive(state) = &source
-        && revision < planned_at
-    {
-        check_end(state.early_end_unix_millis)?;
-    }
-    if is_applying && !has_source && plans.needs_source(revision, planned_at) {
-        return Err(failure("the plan was made with --from and --allow-other-cluster: pass both again"));
-    }
-    let plan = saved.unwrap_or_else(|| plans.create(revision, planned_at));
-    if is_applying {
-        plans.check_not_declined(&plan, named_at.is_some())?;
-    }
-
-    let moment = if typed_point.is_none() { ", the last before the deletion" } else { "" };
+    let Prepared { plan, was_reviewed, source, selection, deletions } = undo.prepare(point).await?;
+    let (revision, planned_at) = (source.revision(), plan.planned_at);
+    let moment = if request.typed_point.is_none() { ", the last before the deletion" } else { "" };
     output.print(
         || format!("Undo to revision {revision}{moment}, as planned at revision {planned_at}"),
         || json!({ "type": "plan", "to": revision, "planned_at": planned_at }),
     )?;
-    let deletions = deletions.unwrap_or_else(|| Deletions::after(planned_at, &keys));
-    let mut steps = Steps {
-        matches: &matches,
-        client: &client,
-        scope: &scope,
-        source: &source,
-        selection,
-        plan: &plan,
-        output,
-        deletions,
-    };
-    let flags = plan.flags() + &steps.flags();
-    let mut reviewed = steps.review().await?;
-    if is_applying && reviewed_at.is_none() && reviewed.overwrites {
-        return Err(failure(
-            "no plan was found, and this undo would overwrite or delete current values: review it first, without \
-             --apply, or use --confirm",
-        ));
+    let steps =
+        Steps { matches: &matches, client: &client, scope, source: &source, selection, plan: &plan, output, deletions };
+    match request.mode {
+        Mode::Plan => undo.plan(steps).await,
+        Mode::Confirm => undo.confirm(steps).await,
+        Mode::Apply => undo.apply(steps, was_reviewed).await,
     }
-    if !is_applying {
-        let report = steps.print_plan(&reviewed).await?;
-        if !is_asking {
-            remember(plans.save(&plan), &flags);
-            return report.finish_plan(&format!("\nNothing was changed. To apply this plan, pass {flags}"));
+}
+
+impl Request {
+    fn new(matches: &Matches) -> Result<Self, ExitError> {
+        let scope = Scope::new(matches)?;
+        let mode = match (matches.is_on("apply"), matches.is_on("confirm")) {
+            (false, false) => Mode::Plan,
+            (false, true) => Mode::Confirm,
+            (true, false) => Mode::Apply,
+            (true, true) => return Err(failure("pass either --apply or --confirm")),
+        };
+        let typed_point = matches.value("to").map(|text| parse_point("--to", text)).transpose()?;
+        if typed_point.is_none() && scope.anchor().is_none() {
+            return Err(failure("--prefix requires --to, which kelson history helps to find"));
         }
+        let named_at = matches.value("planned-at").map(parse_planned_at).transpose()?;
+        Ok(Self { scope, mode, typed_point, named_at })
+    }
+
+    /// Returns the state to write back, and its text, which identifies the saved plan.
+    async fn restore_point(&self, matches: &Matches, client: &Client) -> Result<(RestorePoint, String), ExitError> {
+        if let Some(point) = self.typed_point {
+            return Ok((point, matches.text("to").to_owned()));
+        }
+        let revision = moment::before_deletion(matches, client, &self.scope.anchor().unwrap_or_default()).await?;
+        Ok((RestorePoint::Revision(revision), revision.to_string()))
+    }
+}
+
+impl<'a> Undo<'a> {
+    /// Resumes an earlier plan or makes a new one, and loads the earlier state.
+    async fn prepare(&self, point: RestorePoint) -> Result<Prepared<'a>, ExitError> {
+        let Request { scope, mode, named_at, .. } = self.request;
+        let is_applying = *mode == Mode::Apply;
+        let saved = if is_applying { select_plan(&self.plans, scope, point, *named_at)? } else { None };
+        let point = saved.as_ref().map_or(point, |plan| RestorePoint::Revision(plan.to));
+        let reviewed_at = saved.as_ref().map(|plan| plan.planned_at).or(*named_at);
+
+        // Loading a backup can take longer than the cluster retains a revision. So the watch of an
+        // earlier plan starts before the load, and a new plan takes its revision after the load.
+        let ((source, selection), planned_at, deletions) = match reviewed_at {
+            Some(planned_at) => {
+                let mut deletions = self.resume_watch(planned_at).await?;
+                let loaded = deletions.read_during(self.client, self.load(point)).await?;
+                (loaded, planned_at, deletions)
+            }
+            None => {
+                let loaded = self.load(point).await?;
+                let planned_at = live::header(self.client, &scope.keys()).await?.revision;
+                (loaded, planned_at, Deletions::after(planned_at, &scope.keys()))
+            }
+        };
+        let revision = source.revision();
+        // The backup of an idle cluster ends early too, but lacks nothing.
+        if let Source::Archive(state) = &source
+            && revision < planned_at
+        {
+            check_end(state.early_end_unix_millis)?;
+        }
+        if is_applying && !self.matches.is_given(FROM.name) && self.plans.needs_source(revision, planned_at) {
+            return Err(failure("the plan was made with --from and --allow-other-cluster: pass both again"));
+        }
+        let plan = saved.unwrap_or_else(|| self.plans.create(revision, planned_at));
+        if is_applying {
+            self.plans.check_not_declined(&plan, named_at.is_some())?;
+        }
+        Ok(Prepared { plan, was_reviewed: reviewed_at.is_some(), source, selection, deletions })
+    }
+
+    /// Returns a watch of the deletions since an earlier plan, if the cluster can serve it.
+    async fn resume_watch(&self, planned_at: i64) -> Result<Deletions, ExitError> {
+        let keys = self.request.scope.keys();
+        let revisions_since = check_plan_revision(self.client, &keys, planned_at).await? - planned_at;
+        if !self.matches.is_on(ALLOW_STALL.name) {
+            check_watch_cost(&self.server, revisions_since, self.plans.etcd_bytes_at(planned_at))?;
+        }
+        Ok(Deletions::after(planned_at, &keys))
+    }
+
+    /// Opens the earlier state, and selects the keys of the scope.
+    async fn load(&self, point: RestorePoint) -> Result<(Source<'a>, Selection), ExitError> {
+        let scope = &self.request.scope;
+        let source = open_source(self.matches, self.client, &scope.keys(), point).await?;
+        let selection = match &scope.namespace {
+            Some(name) => {
+                Selection::of_namespace(&scope.root(), name, &source, &Source::Cluster(self.client, 0)).await?
+            }
+            None => Selection::of(scope.keys()),
+        };
+        Ok((source, selection))
+    }
+
+    /// Prints the plan, and remembers it for `--apply`.
+    async fn plan(&self, mut steps: Steps<'_>) -> Result<(), ExitError> {
+        let reviewed = steps.review().await?;
+        let report = steps.print_plan(&reviewed).await?;
+        let flags = steps.flags();
+        remember(self.plans.save(steps.plan), &flags);
+        report.finish_plan(&format!("\nNothing was changed. To apply this plan, pass {flags}"))
+    }
+
+    /// Prints the plan, and writes it if the operator agrees.
+    async fn confirm(&self, mut steps: Steps<'_>) -> Result<(), ExitError> {
+        let (plans, plan) = (&self.plans, steps.plan);
+        let reviewed = steps.review().await?;
+        let report = steps.print_plan(&reviewed).await?;
         report.finish_plan("")?;
         if !report.has_writes() {
             return Ok(());
         }
-        let proposed = plans.propose(&plan);
-        steps.deletions.read_during(&client, report::confirm()).await?;
-        remember(proposed.and_then(|()| plans.save(&plan)).and_then(|()| plans.accept(&plan)), &flags);
+        let proposed = plans.propose(plan);
+        steps.deletions.read_during(self.client, report::confirm()).await?;
+        remember(proposed.and_then(|()| plans.save(plan)).and_then(|()| plans.accept(plan)), &steps.flags());
         // The cluster has changed while the operator was reading.
-        reviewed = steps.review().await?;
+        let reviewed = steps.review().await?;
+        steps.check(&reviewed, &self.server).await?;
+        self.write(steps, reviewed).await
     }
-    steps.check(&reviewed, &server).await?;
-    if is_applying {
-        match plans.save(&plan) {
+
+    /// Writes the plan without printing it first. One that the operator has not seen may only restore
+    /// deleted keys.
+    async fn apply(&self, mut steps: Steps<'_>, was_reviewed: bool) -> Result<(), ExitError> {
+        let reviewed = steps.review().await?;
+        if !was_reviewed && reviewed.overwrites {
+            return Err(failure(
+                "no plan was found, and this undo would overwrite or delete current values: review it first, without \
+                 --apply, or use --confirm",
+            ));
+        }
+        steps.check(&reviewed, &self.server).await?;
+        match self.plans.save(steps.plan) {
             // An earlier plan would be lost too, and with it the protection of later writes.
-            Err(error) if named_at.is_none() => {
+            Err(error) if self.request.named_at.is_none() => {
                 return Err(failure(format!(
                     "cannot remember plans ({error}): pass the --planned-at that the plan printed with its --to, or \
                      use --confirm"
                 )));
             }
-            result => remember(result, &flags),
+            result => remember(result, &steps.flags()),
         }
+        self.write(steps, reviewed).await
     }
-    let report = steps.apply(reviewed, &flags).await?;
-    // The same plan can write a skipped key, once the limit or the reason is gone.
-    let is_finished = !report.has(Outcome::TooLarge) && !report.has(Outcome::Refused);
-    let marked = if is_finished { plans.finish(&plan) } else { Ok(()) };
-    report.finish()?;
-    marked.map_err(|error| failure(format!("the undo has finished, but its plan cannot be marked as applied: {error}")))
+
+    /// Writes the keys, and marks the plan as applied.
+    async fn write(&self, mut steps: Steps<'_>, reviewed: Reviewed) -> Result<(), ExitError> {
+        let report = steps.apply(reviewed).await?;
+        // The same plan can write a skipped key, once the limit or the reason is gone.
+        let is_finished = !report.has(Outcome::TooLarge) && !report.has(Outcome::Refused);
+        let marked = if is_finished { self.plans.finish(steps.plan) } else { Ok(()) };
+        report.finish()?;
+        marked.map_err(|error| {
+            failure(format!("the undo has finished, but its plan cannot be marked as applied: {error}"))
+        })
+    }
 }
 
 /// Returns the saved plan that `--apply` refers to.
