@@ -3,6 +3,7 @@
 //! A rule is a function from a source tree to a list of findings. Each runs against the repository,
 //! and against a small example that violates it.
 
+mod commands;
 mod confinement;
 mod files;
 mod host;
