@@ -109,7 +109,7 @@ impl Poller {
     }
 
     /// Fetches the state of automatic repair, preferably from the leader. Other members report it
-    /// if there is no leader, or if the leader runs a release without the endpoint.
+    /// if there is no leader, or if the leader does not respond.
     async fn fetch_autopilot(&self, cluster: &Cluster) -> Option<autopilot::Report> {
         let mut members: Vec<_> =
             cluster.members.iter().filter(|entry| entry.sample.as_ref().is_ok_and(Sample::is_kelson)).collect();
