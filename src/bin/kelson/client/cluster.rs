@@ -60,7 +60,7 @@ type Rpc<'b, 'a> = &'b dyn Fn(Session) -> RpcFuture<'a>;
 type RpcFuture<'a> = Pin<Box<dyn Future<Output = Result<(), Status>> + 'a>>;
 
 impl Client {
-    /// Creates a client for `endpoints`, of which there must be one. It connects on first use.
+    /// Creates a client for `endpoints`, which must not be empty. It connects on first use.
     ///
     /// # Errors
     /// Fails if an endpoint or a TLS file is invalid.

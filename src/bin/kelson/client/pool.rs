@@ -1,5 +1,5 @@
-//! The endpoints of a cluster, and the choice among them. Every tool that takes several endpoints
-//! keeps them in a [`Pool`].
+//! The endpoints of a cluster, and the choice among them. Used by [`Client`](super::Client), by
+//! `migrate` and by the gRPC proxies.
 //!
 //! The pool opens no connection and repeats no request. Its owner supplies the attempt that
 //! [`Pool::select`] makes on an endpoint, which must be safe to run on several members at once.
