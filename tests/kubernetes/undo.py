@@ -155,7 +155,9 @@ def expect_refusal(plane: Plane, arguments: str, reason: str) -> None:
 
 def check_allocations_are_taken(plane: Plane) -> None:
     spec = plane.api.get(f"{SERVICES}/db")["spec"]
-    for wanted in ({"type": "NodePort", "ports": spec["ports"]}, {"clusterIP": spec["clusterIP"], "ports": [{"port": 1}]}):
+    same_port = {"type": "NodePort", "ports": spec["ports"]}
+    same_address = {"clusterIP": spec["clusterIP"], "ports": [{"port": 1}]}
+    for wanted in (same_port, same_address):
         try:
             plane.api.create(f"{NAMESPACES}/default/services", {"metadata": {"name": "second"}, "spec": wanted})
         except Refused as refusal:
