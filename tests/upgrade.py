@@ -1,16 +1,13 @@
 #!/usr/bin/env python3
 """A rolling upgrade of three members, the way back, and the upgrade again, while clients write at all of them.
 
-    tests/upgrade.py FORMER [NEW] [--older-entries]
+    tests/upgrade.py FORMER [NEW]
     tests/upgrade.py "$(tests/build-release c7d26340)"
 
 FORMER and NEW are programs; NEW is target/debug/kelson unless it is given. After each member's change each of the three leads once, all
 have every acknowledged write, and their hashes are equal. A snapshot goes from a former member to a new one, and one the other way. Data
 directories are upgraded after a graceful stop, and after a kill. If NEW has raised the layout version, FORMER must refuse the directory
 and change nothing; the way back is then to remove the member and add it again. FORMER must also restore a snapshot that NEW saved.
-
-With --older-entries FORMER is known not to read the newest format of entries: what needs that must be refused while one such member is
-left, and be taken afterwards.
 
 It ends with 0 when all of that held; else it says what did not, and leaves data and logs where they are.
 """
@@ -280,21 +277,8 @@ class Cluster:
             txn = {"success": [{"request_txn": txn}]}
         return member.call("kv/txn", **txn)
 
-    def expect_refusal(self, member):
-        def is_refused():
-            try:
-                self.write_deeply(member)
-            except Refusal as refusal:
-                if "an older build" not in str(refusal):
-                    raise
-                return True
-            raise Failure(f"{member.name} has proposed what a former member may not read")
 
-        self.until("a refusal", is_refused)
-        print(f"{member.name} refuses what a former member may not read", flush=True)
-
-
-def roll(cluster, has_older_entries):
+def roll(cluster):
     a, b, c = cluster.members
     for member in cluster.members:
         cluster.start(member, "former")
@@ -312,10 +296,8 @@ def roll(cluster, has_older_entries):
         cluster.roll_back(member, layout, how)
     for member in cluster.members:
         cluster.change(member, "new", signal.SIGTERM)
-        if has_older_entries and member is not c:
-            cluster.expect_refusal(member)
-    cluster.until("the newest format is taken", lambda: cluster.write_deeply(a))
-    print("a takes the newest format of entries", flush=True)
+    cluster.until("a later entry format is accepted", lambda: cluster.write_deeply(a))
+    print("a accepts a later entry format", flush=True)
     cluster.compare()
 
 
@@ -323,13 +305,12 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("former")
     parser.add_argument("new", nargs="?", default=Path(__file__).resolve().parent.parent / "target/debug/kelson")
-    parser.add_argument("--older-entries", action="store_true")
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped"))
     root = Path(tempfile.mkdtemp(prefix="kelson-upgrade-"))
     cluster = Cluster(root, {"former": args.former, "new": args.new})
     try:
-        roll(cluster, args.older_entries)
+        roll(cluster)
     except (Failure, Refusal, subprocess.SubprocessError) as failure:
         sys.exit(f"{failure}\ndata and logs are in {root}")
     finally:

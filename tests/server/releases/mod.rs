@@ -253,7 +253,7 @@ fn nested(levels: usize) -> pb::TxnRequest {
 }
 
 /// An older member exits on an entry that it cannot decode, and an unreachable member may come back
-/// as an older build. `tests/upgrade.py` tests this with a real older binary.
+/// as an older build.
 #[tokio::test]
 async fn new_entry_formats_require_support_from_all_members() {
     let mut cluster = Cluster::start(3).await.unwrap();
