@@ -20,7 +20,7 @@ use bytes::Bytes;
 use super::manifest::Manifest;
 use crate::proto::Revision;
 use crate::storage::data_dir::{DataDir, remove_all};
-use crate::storage::data_file::{EntryBlocks, invalid, with_path};
+use crate::storage::data_file::{EntryBlocks, invalid};
 use crate::storage::disk_space::DiskSpace;
 use crate::storage::encryption::Cipher;
 use crate::storage::fs::{Disk, RealDisk, parent_of};
@@ -124,14 +124,29 @@ impl Index {
 
     fn delete_where(&self, is_wanted: impl Fn(&Path) -> bool) -> io::Result<()> {
         let (parent, doomed) = (parent_of(&self.dir), self.dir.with_extension("deleting"));
+        if !RealDisk.exists(parent)? {
+            return Ok(());
+        }
         let mut paths: Vec<_> = RealDisk.read_dir(parent)?.iter().map(|name| parent.join(name)).collect();
-        paths.retain(|path| path.file_stem() == self.dir.file_name() && is_wanted(path));
+        paths.retain(|path| self.is_own(path) && is_wanted(path));
         paths.sort_by_key(|path| *path != doomed);
         for path in paths {
             // sled's threads may still create files under the old name.
-            let deleted = RealDisk.rename(&path, &doomed).and_then(|()| remove_all(&RealDisk, &doomed));
-            deleted.map_err(|error| with_path(&path, error))?;
+            RealDisk.rename(&path, &doomed).map_err(|error| cannot_delete(&path, &error))?;
+            remove_all(&RealDisk, &doomed).map_err(|error| cannot_delete(&doomed, &error))?;
         }
         Ok(())
     }
+
+    /// Returns false for anything that no release has made, such as an operator's `index.bak`.
+    fn is_own(&self, path: &Path) -> bool {
+        let stage = path.extension().unwrap_or_default().to_string_lossy();
+        let is_known = matches!(&*stage, "" | "reading" | "writing" | "deleting") || stage.starts_with("bad-");
+        path.file_stem() == self.dir.file_name() && is_known
+    }
+}
+
+fn cannot_delete(path: &Path, error: &io::Error) -> io::Error {
+    let message = format!("cannot delete {}: {error}. It is only a cache: remove it, and start again", path.display());
+    io::Error::new(error.kind(), message)
 }

@@ -61,6 +61,18 @@ fn unreadable_index_and_leftovers_are_deleted() {
 }
 
 #[test]
+fn deletion_spares_an_operators_copy_and_the_target_of_a_link() {
+    let root = tempfile::tempdir().unwrap();
+    let mut index = index_in(&root.path().join("data"));
+    let state = root.path().join("data/member/state");
+    let kept = [state.join("index.bak/blocks"), root.path().join("elsewhere/other")];
+    kept.iter().for_each(|path| std::fs::create_dir_all(path).unwrap());
+    std::os::unix::fs::symlink(root.path().join("elsewhere"), state.join("index")).unwrap();
+    index.take().unwrap();
+    assert!(kept.iter().all(|path| path.exists()) && !state.join("index").is_symlink());
+}
+
+#[test]
 fn index_has_a_bounded_size() {
     let root = tempfile::tempdir().unwrap();
     let (mut index, store) = (index_in(root.path()), Store::new());

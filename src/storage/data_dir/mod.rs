@@ -590,9 +590,9 @@ fn ignore_not_writable(result: Result<(), Error>) -> Result<(), Error> {
     }
 }
 
-/// Removes a file or a directory tree, without syncing.
+/// Removes a file or a directory tree, without syncing. Of a symbolic link, it removes only the link.
 pub(crate) fn remove_all(disk: &dyn Disk, path: &Path) -> io::Result<()> {
-    if disk.kind(path)? != Some(Kind::Dir) {
+    if disk.kind(path)? != Some(Kind::Dir) || path.is_symlink() {
         return disk.remove(path);
     }
     for name in disk.read_dir(path)? {

@@ -420,4 +420,7 @@ async fn offline_tools_read_everything_and_write_nothing() {
             run_offline_tool(&member, &["export", "etcd-data-dir"], &["--data-dir".as_ref(), to.as_ref()]);
         assert!(is_done && report.contains(&format!("revision {revision}")), "{case}: {report}");
     }
+    // The WAL is complete, so the member needs no state to start either.
+    member.restart();
+    member.ready().await;
 }
