@@ -17,7 +17,8 @@ async function freeUrls(count) {
 /** Starts one process per name, and returns the processes and their client URLs. */
 export async function startMembers(kelson, directory, names, flags = []) {
   const urls = await freeUrls(names.length * 2);
-  const peers = urls.splice(names.length);
+  const peerScheme = flags.includes('--peer-auto-tls') ? 'https:' : 'http:';
+  const peers = urls.splice(names.length).map((url) => url.replace('http:', peerScheme));
   const cluster = names.map((name, number) => `${name}=${peers[number]}`).join();
   const members = names.map((name, number) => spawn(kelson, [
     '--enable-ui', '--name', name, '--data-dir', join(directory, name), '--initial-cluster', cluster,
