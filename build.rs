@@ -1,13 +1,8 @@
 //! Rejects unsupported targets, and locates git's `HEAD` reflog. The binary takes its commit hash
-//! from the last line; see `src/bin/kelson/process/build_info.rs`.
+//! from the last line; see `src/bin/kelson/build_info.rs`.
 //!
 //! This script does not read the commit, because every rerun recompiles the library. The binary
 //! includes the reflog instead, so a new commit recompiles only the binary.
-//!
-//! With the `mutants` feature, it also writes a copy of `src/` with the planted bugs.
-
-#[cfg(all(unix, feature = "mutants"))]
-mod mutants;
 
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
@@ -20,15 +15,11 @@ fn main() -> io::Result<()> {
         return Ok(());
     }
     let out = PathBuf::from(env::var_os("OUT_DIR").ok_or(io::ErrorKind::NotFound)?);
-    #[cfg(all(unix, feature = "mutants"))]
-    mutants::write_patched_source(&out.join("patched"))?;
     let log = match checkout() {
         Some(Checkout { log, witness }) => {
             println!("cargo::rerun-if-changed={}", witness.display());
-            // Relative to `build_info.rs`, so that the checkout can be moved. The patched copy of
-            // that file is elsewhere.
-            let root = if cfg!(feature = "mutants") { env::current_dir()? } else { "../../../..".into() };
-            root.join(log)
+            // Relative to `build_info.rs`, so that the checkout can be moved.
+            Path::new("../../..").join(log)
         }
         None => {
             let empty = out.join("no-checkout");

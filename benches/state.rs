@@ -5,10 +5,10 @@
 //! on the machine. Elsewhere they are wall-clock time.
 
 use bytes::Bytes;
-use kelson::internal::base::clock::Clock;
-use kelson::internal::state::{Command, Store};
-use kelson::internal::storage::data_file::DataFiles;
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::clock::Clock;
+use kelson_base::proto::etcdserverpb as pb;
+use kelson_store::state::{Command, Store};
+use kelson_store::storage::data_file::DataFiles;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

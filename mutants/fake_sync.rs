@@ -5,8 +5,8 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::base::mutants::{Mutant, planted};
-use crate::storage::fs::{Disk, File, Kind, Lock, OpenMode, Space};
+use kelson_base::mutants::{Mutant, planted};
+use kelson_store::storage::fs::{Disk, File, Kind, Lock, OpenMode, Space};
 
 /// Wraps the WAL's disk and applies the enabled fsync mutant, if any.
 pub struct FakeSyncDisk(pub Arc<dyn Disk>);

@@ -1,37 +1,43 @@
-//! Writes the patched copy of `src/` that the `mutants` feature compiles. Part of `build.rs`.
+//! Writes the patched copy of a crate that the `mutants` feature compiles. Part of the build script
+//! of each crate in `src/`.
 
 mod patch;
 
 use std::path::Path;
 use std::{env, fs, io};
 
-/// Writes the copy to `out/src`, and reports stale patches to Cargo as errors.
-pub fn write_patched_source(out: &Path) -> io::Result<()> {
-    println!("cargo::rerun-if-changed=src");
-    println!("cargo::rerun-if-changed=mutants");
-    let root = env::current_dir()?;
-    let files = match patch::apply_all(&root) {
-        Ok(files) => files,
-        Err(errors) => {
-            errors.iter().for_each(|error| println!("cargo::error={error}"));
-            return Ok(());
-        }
+/// Writes the copy to `OUT_DIR/patched/src/crate`, and reports stale patches to Cargo as errors.
+pub fn write_patched_crate() {
+    println!("cargo::rerun-if-changed=.");
+    println!("cargo::rerun-if-changed=../../mutants");
+    let errors = match patch::apply_all(Path::new("../..")) {
+        Ok(files) => write_copy(files).err().iter().map(io::Error::to_string).collect(),
+        Err(errors) => errors,
     };
+    errors.iter().for_each(|error| println!("cargo::error={error}"));
+}
+
+fn write_copy(files: patch::Files) -> io::Result<()> {
+    let root = Path::new("../..").canonicalize()?;
+    let crate_dir = Path::new("src").join(env!("CARGO_PKG_NAME").trim_start_matches("kelson-"));
+    let out = Path::new(&env::var_os("OUT_DIR").ok_or(io::ErrorKind::NotFound)?).join("patched");
     if out.exists() {
-        fs::remove_dir_all(out)?;
+        fs::remove_dir_all(&out)?;
     }
-    copy_dir(Path::new("src"), &out.join("src"))?;
+    let copy = out.join("src/crate");
+    copy_dir(Path::new("."), &copy)?;
     // The source includes files from these directories by relative path.
-    for name in ["docs", "mutants", "proto", "tests"] {
+    for name in ["docs", "mutants", "tests"] {
         std::os::unix::fs::symlink(root.join(name), out.join(name))?;
     }
+    let base = if crate_dir.ends_with("base") { "crate" } else { "kelson_base" };
+    let import = format!("#[allow(unused_imports)]\nuse {base}::mutants::{{Mutant, planted}};\n");
     for (path, text) in files {
-        let library = if path.starts_with("src/bin") { "kelson::internal" } else { "crate" };
-        let import = format!("#[allow(unused_imports)]\nuse {library}::base::mutants::{{Mutant, planted}};\n");
-        fs::write(out.join(path), text + &import)?;
+        if let Ok(path) = path.strip_prefix(&crate_dir) {
+            fs::write(copy.join(path), text + &import)?;
+        }
     }
-    write_module_list(&out.join("src/lib.rs"))?;
-    write_module_list(&out.join("src/bin/kelson/main.rs"))
+    write_module_list(&copy.join("lib.rs"))
 }
 
 fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {

@@ -73,53 +73,12 @@
 //! build by leaving out TLS, the JSON gateway and object stores. Using one of those then returns an
 //! error that names the missing feature.
 //!
-//! Items that are hidden from this documentation serve kelson's own binary and tests, and may
-//! change without notice. `ARCHITECTURE.md` describes the design.
+//! Items that are hidden from this documentation, and the `kelson-*` crates that this one is built
+//! from, may change without notice. `ARCHITECTURE.md` describes the design.
 
 #![deny(unsafe_code)]
 
-cfg_if::cfg_if! {
-    if #[cfg(feature = "mutants")] {
-        // The same modules, from a copy that build.rs has patched.
-        include!(concat!(env!("OUT_DIR"), "/patched/src/modules.rs"));
-    } else {
-        mod api;
-        mod autopilot;
-        mod backup;
-        mod base;
-        mod bootstrap;
-        pub mod client;
-        pub mod config;
-        mod diagnosis;
-        mod embed;
-        #[doc(hidden)]
-        pub mod internal;
-        mod lease;
-        mod logging;
-        mod maintenance;
-        mod metrics;
-        mod net;
-        mod offline;
-        mod persist;
-        #[doc(hidden)]
-        pub mod proto;
-        mod readable;
-        mod state;
-        pub mod testing;
-        mod watch;
-
-        // These three are public only because `Error` wraps their error types.
-        #[doc(hidden)]
-        pub mod raft;
-        #[doc(hidden)]
-        pub mod storage;
-        #[cfg_attr(not(feature = "full"), path = "tls/absent.rs")]
-        #[doc(hidden)]
-        pub mod tls;
-    }
-}
-
-#[doc(hidden)]
-pub use bootstrap::restore;
-pub use config::Config;
-pub use embed::{Error, Role, Server, Status, Subscription};
+#[doc(inline)]
+pub use kelson_base::config::{self, Config};
+#[doc(inline)]
+pub use kelson_server::{Error, Role, Server, Status, Subscription, client, testing};

@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use kelson::client::{Client, Watch};
-use kelson::proto::etcdserverpb as pb;
-use kelson::proto::etcdserverpb::kv_client::KvClient;
-use kelson::proto::etcdserverpb::watch_client::WatchClient;
-use kelson::proto::etcdserverpb::watch_request::RequestUnion;
+use kelson_base::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb::kv_client::KvClient;
+use kelson_base::proto::etcdserverpb::watch_client::WatchClient;
+use kelson_base::proto::etcdserverpb::watch_request::RequestUnion;
 use tonic::Streaming;
 use tonic::transport::Channel;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kelson::internal::base::clock::Clock;
+use kelson_base::clock::Clock;
 
 use super::control_plane::Share;
 use super::grpc::{Channel, Error, Method, Receiver, Sender};

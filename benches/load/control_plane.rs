@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kelson::internal::base::clock::Clock;
+use kelson_base::clock::Clock;
 
 use super::client::{ModRevisions, guarded_put, stamp};
 use super::grpc::{Channel, Error, Method};

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use kelson::internal::base::clock::Clock;
+use kelson_base::clock::Clock;
 use tokio::sync::mpsc;
 
 use super::histogram::Histogram;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use kelson::internal::base::clock::Clock;
+use kelson_base::clock::Clock;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures the line coverage of src/state, src/watch and src/lease under commands of the harness.
+"""Measures the line coverage of src/store/state, src/store/watch and src/server/lease under commands of the harness.
 
 Needs Linux and `rustup component add llvm-tools`. Writes the lines that never ran to
 target/measure-lines/uncovered.txt. Exits with 1 if a command's verdict is not valid.
@@ -18,11 +18,11 @@ ROOT = Path(__file__).resolve().parents[2]
 OUT = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve() / "measure-lines"
 SERVER = OUT / "kelson"
 RUNS = OUT / "runs"
-DIRECTORIES = ["src/state", "src/watch", "src/lease"]
+DIRECTORIES = ["src/store/state", "src/store/watch", "src/server/lease"]
 COMMANDS = ["suite smoke --each 15s"]
 # Cargo applies this wrapper only to the workspace, so the dependencies are not built again.
 WRAPPER = """#!/bin/sh
-[ "$CARGO_CRATE_NAME" = kelson ] || exec "$@"
+case $CARGO_CRATE_NAME in kelson | kelson_store | kelson_server) ;; *) exec "$@" ;; esac
 exec "$@" -Cinstrument-coverage -Cllvm-args=-runtime-counter-relocation
 """
 

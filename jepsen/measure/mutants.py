@@ -78,12 +78,12 @@ def parse(number: int, listed: dict[str, Any]) -> Mutant:
 
 
 def sample(size: int, seed: int) -> list[Mutant]:
-    command = ["cargo", "mutants", "--list", "--json", "--file", "src/state/**"]
+    command = ["cargo", "mutants", "--package=kelson-store", "--list", "--json", "--file", "src/store/state/**"]
     # cargo-mutants does not see the modules that lib.rs declares inside a macro.
-    (COPY / "src/lib.rs").write_text("mod state;")
+    (COPY / "src/store/lib.rs").write_text("mod state;")
     listed = json.loads(subprocess.check_output(command, cwd=COPY))
     if not listed:
-        sys.exit("error: cargo-mutants found no mutants in src/state")
+        sys.exit("error: cargo-mutants found no mutants in src/store/state")
     print(f"sampling {min(size, len(listed))} of {len(listed)} mutants with seed {seed}", flush=True)
     # With an order by hash, an edit to one file leaves the sample of the others almost unchanged.
     listed.sort(key=lambda mutant: hashlib.sha256(f"{seed} {mutant['name']}".encode()).digest())
@@ -101,7 +101,8 @@ def copy_source() -> None:
 
 
 def insert(mutants: list[Mutant]) -> None:
-    (COPY / "src/lib.rs").write_text((ROOT / "src/lib.rs").read_text() + SWITCH.replace("COUNT", str(len(mutants))))
+    crate_root = (ROOT / "src/store/lib.rs").read_text()
+    (COPY / "src/store/lib.rs").write_text(crate_root + SWITCH.replace("COUNT", str(len(mutants))))
     for file in {mutant.file for mutant in mutants}:
         source, text, copied = (ROOT / file).read_text(), "", 0
         for mutant in sorted((m for m in mutants if m.file == file and not m.outcome), key=lambda m: m.offset):
@@ -121,7 +122,8 @@ def locations(span: dict[str, Any]) -> Iterator[tuple[str, int]]:
 def build(mutants: list[Mutant]) -> str:
     """Removes the mutants that the compiler rejects, and returns the test binary."""
     # The profile setting keeps these artifacts apart from those of the real source.
-    command = ["cargo", "rustc", "--lib", "--profile=test", "--config=profile.dev.package.kelson.codegen-units=255"]
+    command = ["cargo", "rustc", "--package=kelson-store", "--lib", "--profile=test"]
+    command += ["--config=profile.dev.package.kelson-store.codegen-units=255"]
     command += [f"--target-dir={TARGET}", "--message-format=json", "--", "--cap-lints=allow"]
     while True:
         insert(mutants)

@@ -223,7 +223,7 @@ def main():
     for program in programs:
         if not program.exists():
             sys.exit(f"there is no program at {program}: cargo build --profile dist")
-    version = tomllib.loads((ROOT / "Cargo.toml").read_text())["package"]["version"]
+    version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
     layout = Layout(HERE / "dist")
     path = "PATH=/usr/local/bin:/usr/bin:/bin"
     seconds = 1_000_000_000
@@ -246,7 +246,7 @@ def main():
     }
     # Installers' manifests bring their own volumes and probes.
     as_kubernetes = {"Cmd": ["/usr/local/bin/etcd"], "Env": [path], "WorkingDir": "/"}
-    etcd_version = re.search(r'const ETCD_VERSION: &str = "(.+)"', (ROOT / "src/config/mod.rs").read_text())[1]
+    etcd_version = re.search(r'const ETCD_VERSION: &str = "(.+)"', (ROOT / "src/base/config/mod.rs").read_text())[1]
     images, bitnamis = [], []
     stand_ins = []
     for program in programs:

@@ -50,7 +50,7 @@ def main() -> None:
         *crates(sys.argv[2:]),
         *crates([target for target in sys.argv[2:] if "linux" in target], "jepsen"),
         *((name, (Path(sys.argv[1]) / path).read_text()) for name, path in TOOLCHAIN_FILES.items()),
-        ("The Inter font", (ROOT / "src/api/http/ui/inter.txt").read_text()),
+        ("The Inter font", (ROOT / "src/server/api/http/ui/inter.txt").read_text()),
         ("The Kubernetes API schema", "Copyright The Kubernetes Authors. Used under Apache-2.0; see LICENSE."),
         ("The Rust standard library", "Copyright The Rust Project Contributors. Used under Apache-2.0; see LICENSE."),
     ]

@@ -1,5 +1,5 @@
-//! Rewrites `proto/generated/`, which is checked in so that building kelson needs no protobuf
-//! compiler. After changing a `.proto` file, run
+//! Rewrites `src/base/proto/generated/`, which is checked in so that building kelson needs no
+//! protobuf compiler. After changing a `.proto` file, run
 //! `cargo run --manifest-path proto/generator/Cargo.toml`.
 
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use std::path::Path;
 use std::{fs, io};
 
 const FRESH: &str = env!("OUT_DIR");
-const COMMITTED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../generated");
+const COMMITTED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../src/base/proto/generated");
 
 fn files(directory: &str) -> io::Result<BTreeMap<OsString, Vec<u8>>> {
     fs::read_dir(directory)?.map(|file| file.and_then(|file| Ok((file.file_name(), fs::read(file.path())?)))).collect()

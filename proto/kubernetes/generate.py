@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Rewrites fields.txt, the field tables of src/readable, from Kubernetes' Go modules. Needs `go`.
+"""Rewrites fields.txt, the field tables of src/server/readable, from Kubernetes' Go modules. Needs `go`.
 
 Field numbers and types come from generated.proto. That file lacks the JSON names, the inline
 structs and the rules for empty values, so those come from the struct tags beside it.
-src/readable/schema.rs describes the format.
+src/server/readable/schema.rs describes the format.
 """
 
 import json
@@ -146,7 +146,8 @@ def main() -> None:
         for module in MODULES:
             for proto, source in packages(f"{module}@{release}"):
                 schema.add(proto, source)
-    Path(__file__).with_name("fields.txt").write_text(HEADER + "".join(schema.lines()))
+    tables = Path(__file__).resolve().parents[2] / "src/server/readable/fields.txt"
+    tables.write_text(HEADER + "".join(schema.lines()))
 
 
 if __name__ == "__main__":

@@ -92,7 +92,7 @@ impl Drop for Entered {
 }
 
 impl MemberScope {
-    pub(crate) fn new(is_embedded: bool) -> Self {
+    pub fn new(is_embedded: bool) -> Self {
         Self(Some(Arc::new(State::new(is_embedded, with(|outer| outer.state().host.clone())))))
     }
 
@@ -297,7 +297,7 @@ pub fn fence() {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::memory_budget;
+    use crate::memory_budget;
 
     #[test]
     fn threads_inherit_the_budgets_of_their_own_member() {

@@ -7,7 +7,7 @@ pub const MESSAGE_CHARS_MAX: usize = 600;
 
 /// Escapes control and bidirectional characters, and truncates the result with `…`.
 pub fn printable(text: &str, chars_max: usize) -> String {
-    let escaped = crate::base::escape::text(text);
+    let escaped = crate::escape::text(text);
     match escaped.char_indices().nth(chars_max) {
         Some((end, _)) => format!("{}…", &escaped[..end]),
         None => escaped,
@@ -26,7 +26,7 @@ pub fn shorten(text: &str, chars_max: usize) -> String {
 
 /// Quotes an argument of a suggested command, so that pasting the command runs nothing else.
 pub fn shell_quote(text: &str) -> String {
-    crate::base::shell::shell_quote(&printable(text, MESSAGE_CHARS_MAX / 3))
+    crate::shell::shell_quote(&printable(text, MESSAGE_CHARS_MAX / 3))
 }
 
 /// Formats a count with a regular noun: `1 key`, `2 keys`.

@@ -4,7 +4,7 @@
 //! Each user's password equals the user name, so the test can always log in as root and disable
 //! auth again.
 
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
 use prost::Message;
 use test_support::random::Random;
 

@@ -1,7 +1,7 @@
 //! Generates steps for the Lock and Election services. A contended call would block, so each name
 //! is cleared first and released right afterwards.
 
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
 use prost::Message;
 use serde_json::{Value, json};
 

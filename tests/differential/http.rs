@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
-use kelson::internal::api::gateway::paths::PATHS;
+use kelson_server::api::gateway::paths::PATHS;
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor, SerializeOptions};
 use serde_json::{Value, json};
@@ -32,7 +32,7 @@ struct HttpResponse {
 impl Http {
     /// Builds the method table from kelson's protobuf descriptors.
     pub fn load() -> Self {
-        let pool = DescriptorPool::decode(kelson::proto::DESCRIPTORS).expect("they were encoded by prost");
+        let pool = DescriptorPool::decode(kelson_base::proto::DESCRIPTORS).expect("they were encoded by prost");
         let mut methods = HashMap::new();
         for (json_path, path) in PATHS {
             let (service, name) = path[1..].split_once('/').expect("a service and its method");

@@ -34,7 +34,7 @@ mod watch;
 use std::process::ExitCode;
 
 // `jepsen` also compiles the request generators, which find these two modules in their parent.
-use kelson::proto;
+use kelson_base::proto;
 use test_support::random;
 
 use options::Options;

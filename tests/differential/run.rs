@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kelson::internal::base::clock::Clock;
+use kelson_base::clock::Clock;
 use serde_json::{Value, json};
 use test_support::member::Member;
 use test_support::random::Random;

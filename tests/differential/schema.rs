@@ -32,7 +32,7 @@ struct Field {
 impl Schema {
     /// Reads the descriptors.
     pub fn load() -> Self {
-        let files = FileDescriptorSet::decode(kelson::proto::DESCRIPTORS).expect("they were encoded by prost");
+        let files = FileDescriptorSet::decode(kelson_base::proto::DESCRIPTORS).expect("they were encoded by prost");
         let mut schema = Self { messages: BTreeMap::new(), methods: BTreeMap::new() };
         for file in files.file {
             let package = format!(".{}", file.package());

@@ -26,17 +26,16 @@ const INTERNAL_ERRORS: &[&str] = &[
     "logging is already initialized",
     "no Raft group …",
     "base/blocking/mod.rs",
-    "client/mod.rs",
-    "lease/mod.rs",
-    "raft/transport/codec.rs",
-    "state/command.rs",
-    "state/meta.rs",
-    "state/store/mod.rs",
-    "storage/backend/mod.rs",
-    "storage/etcd_snapshot/hash_kv.rs",
-    "storage/etcd_snapshot/mod.rs",
-    "storage/wal/format.rs",
-    "testing/mod.rs",
+    "server/client/mod.rs",
+    "server/lease/mod.rs",
+    "server/raft/transport/codec.rs",
+    "store/state/command.rs",
+    "store/state/meta.rs",
+    "store/state/store/mod.rs",
+    "store/storage/etcd_snapshot/hash_kv.rs",
+    "store/storage/etcd_snapshot/mod.rs",
+    "store/storage/wal/format.rs",
+    "server/testing/mod.rs",
 ];
 
 /// Annotations allowed after `sh` in a code fence. They are defined in `docs/test.py`.
@@ -208,7 +207,7 @@ fn documented_flags_and_metrics_exist() {
     let mut pages: Vec<_> = files(&root().join("docs/src"), "md").into_iter().map(Page::read).collect();
     pages.push(Page::read(root().join("README.md")));
     for page in &pages {
-        // Source paths such as `src/bootstrap/etcd_import/` would pass for metric names.
+        // Source paths such as `src/server/bootstrap/etcd_import/` would pass for metric names.
         for code in page.code_spans().into_iter().filter(|span| !span.starts_with("src/")) {
             // Check only bare flags. Flags that follow a program name belong to that program.
             if code.starts_with("--") {
@@ -227,7 +226,7 @@ fn documented_flags_and_metrics_exist() {
 #[test]
 fn every_metric_is_documented() {
     let page = read("docs/src/reference/metrics.md");
-    let mut sources = files(&root().join("src/metrics"), "rs");
+    let mut sources = files(&root().join("src/base/metrics"), "rs");
     sources.retain(|path| !path.ends_with("tests.rs"));
     let is_name = |text: &str| {
         let begins =
@@ -263,7 +262,7 @@ fn documented_errors() -> Vec<(String, Option<String>)> {
 #[test]
 fn documented_errors_exist_in_source() {
     // The file ends with a table of codes, which its unit test compares with etcd's.
-    let (texts, status) = (source_literals(), read("src/api/grpc/errors.rs"));
+    let (texts, status) = (source_literals(), read("src/server/api/grpc/errors.rs"));
     let codes = status.split_once("let table").expect("the table of codes").1;
     let mut findings = Vec::new();
     for (error, code) in documented_errors() {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use futures_util::FutureExt;
-use kelson::internal::net::authority_filter::AuthorityFilter;
+use kelson_server::net::authority_filter::AuthorityFilter;
 use tokio::io::AsyncReadExt;
 
 use super::engine::{Target, Verdict};

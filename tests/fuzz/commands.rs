@@ -3,10 +3,10 @@
 //! records.
 
 use bytes::{Buf, Bytes, BytesMut};
-use kelson::internal::state::auth::{Caller, Change, Login};
-use kelson::internal::state::{Command, Store};
-use kelson::internal::storage::data_file::DataFiles;
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
+use kelson_store::state::auth::{Caller, Change, Login};
+use kelson_store::state::{Command, Store};
+use kelson_store::storage::data_file::DataFiles;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
 use test_support::random::Random;

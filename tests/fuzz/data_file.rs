@@ -5,15 +5,15 @@
 use std::io;
 use std::sync::Arc;
 
-use kelson::internal::persist::gc;
-use kelson::internal::persist::manifest::StoredManifest;
-use kelson::internal::persist::snapshot::Snapshots;
-use kelson::internal::state::meta::Meta;
-use kelson::internal::state::{Command, Store};
-use kelson::internal::storage::data_file::format::Framing;
-use kelson::internal::storage::data_file::{DataFile, DataFiles, EntryBlocks, FileMeta, Salvaged};
-use kelson::internal::storage::fs;
-use kelson::proto::{Record, etcdserverpb as pb};
+use kelson_base::proto::{Record, etcdserverpb as pb};
+use kelson_store::persist::gc;
+use kelson_store::persist::manifest::StoredManifest;
+use kelson_store::persist::snapshot::Snapshots;
+use kelson_store::state::meta::Meta;
+use kelson_store::state::{Command, Store};
+use kelson_store::storage::data_file::format::Framing;
+use kelson_store::storage::data_file::{DataFile, DataFiles, EntryBlocks, FileMeta, Salvaged};
+use kelson_store::storage::fs;
 use prost::Message;
 use prost::encoding::{decode_varint, encode_varint};
 use test_support::random::Random;

@@ -8,9 +8,9 @@ use std::fs;
 use std::path::Path;
 
 use kelson::Config;
-use kelson::internal::bootstrap::etcd_import;
-use kelson::internal::storage::etcd_wal::{Entry, FIRST_FILE, HardState, Snapshot, encode};
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
+use kelson_server::bootstrap::etcd_import;
+use kelson_store::storage::etcd_wal::{Entry, FIRST_FILE, HardState, Snapshot, encode};
 use prost::Message;
 use tempfile::TempDir;
 

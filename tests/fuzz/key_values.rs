@@ -1,7 +1,7 @@
 //! Fuzz target for encoded key-values from data files, snapshot files and peers. `Record` must
 //! decode them as prost does.
 
-use kelson::proto::{Put, Record};
+use kelson_base::proto::{Put, Record};
 use prost::Message;
 use test_support::random::Random;
 

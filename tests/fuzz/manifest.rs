@@ -4,10 +4,10 @@
 use std::io;
 use std::path::PathBuf;
 
-use kelson::internal::persist::manifest::{Manifest, NAMES, StoredManifest};
-use kelson::internal::persist::snapshot::Snapshots;
-use kelson::internal::storage::data_file::DataFiles;
-use kelson::internal::storage::fs;
+use kelson_store::persist::manifest::{Manifest, NAMES, StoredManifest};
+use kelson_store::persist::snapshot::Snapshots;
+use kelson_store::storage::data_file::DataFiles;
+use kelson_store::storage::fs;
 use prost::Message;
 use test_support::random::Random;
 

@@ -9,11 +9,11 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use kelson::internal::base::member_scope::standalone;
-use kelson::internal::state::auth::Caller;
-use kelson::internal::state::{Command, HashKv};
-use kelson::proto::etcdserverpb as pb;
 use kelson::{Config, Server};
+use kelson_base::member_scope::standalone;
+use kelson_base::proto::etcdserverpb as pb;
+use kelson_store::state::auth::Caller;
+use kelson_store::state::{Command, HashKv};
 use test_support::random::Random;
 use tokio::runtime::{Builder, Runtime};
 

@@ -1,12 +1,12 @@
 //! Fuzz target for the metadata stored next to the records in manifests and snapshot files:
 //! `AppliedState` and `Meta`.
 
-use kelson::internal::persist::applied_state::{AppliedState, LastBatch};
-use kelson::internal::persist::raft_types::{MemberInfo, Membership, StoredMembership, log_id};
-use kelson::internal::state::meta::{AuthMeta, FORMAT_WITH_AUTH, LeaseMeta, Meta, UserMeta};
-use kelson::internal::state::{Command, Store};
-use kelson::internal::storage::data_file::DataFiles;
-use kelson::proto::{authpb, etcdserverpb as pb};
+use kelson_base::proto::{authpb, etcdserverpb as pb};
+use kelson_store::persist::applied_state::{AppliedState, LastBatch};
+use kelson_store::persist::raft_types::{MemberInfo, Membership, StoredMembership, log_id};
+use kelson_store::state::meta::{AuthMeta, FORMAT_WITH_AUTH, LeaseMeta, Meta, UserMeta};
+use kelson_store::state::{Command, Store};
+use kelson_store::storage::data_file::DataFiles;
 use test_support::random::Random;
 
 use super::engine::{Target, Verdict};

@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use kelson::proto::Record;
+use kelson_base::proto::Record;
 use test_support::random::Random;
 
 use super::engine::{Target, Verdict, fuzz};

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
-use kelson::proto::DESCRIPTORS;
-use kelson::proto::etcdserverpb as pb;
 use kelson::testing::Cluster;
+use kelson_base::proto::DESCRIPTORS;
+use kelson_base::proto::etcdserverpb as pb;
 use prost::Message;
 use prost_types::FileDescriptorSet;
 use tempfile::TempDir;

@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use kelson::Config;
-use kelson::internal::persist::snapshot::{self, StateView};
-use kelson::internal::state::Store;
-use kelson::internal::storage::data_file::DataFiles;
-use kelson::internal::storage::etcd_snapshot::SnapshotReader;
-use kelson::internal::storage::fs::{Disk, RealDisk};
-use kelson::restore::{Source, restore};
+use kelson_server::bootstrap::restore::{Source, restore};
+use kelson_store::persist::snapshot::{self, StateView};
+use kelson_store::state::Store;
+use kelson_store::storage::data_file::DataFiles;
+use kelson_store::storage::etcd_snapshot::SnapshotReader;
+use kelson_store::storage::fs::{Disk, RealDisk};
 use tempfile::TempDir;
 
 use super::commands::every_kind;

@@ -6,9 +6,9 @@ use std::fs;
 
 use bytes::{Buf, BufMut};
 use kelson::config::TlsConfig;
-use kelson::internal::base::clock::Clock;
-use kelson::internal::tls::Transports;
 use kelson::{Config, config};
+use kelson_base::clock::Clock;
+use kelson_server::tls::Transports;
 use rustls::pki_types::pem::{PemObject, SectionKind};
 use tempfile::TempDir;
 use test_support::authority::Authority;

@@ -4,11 +4,11 @@
 
 use std::io;
 
-use kelson::internal::persist::manifest::StoredManifest;
-use kelson::internal::persist::snapshot::transfer::Outgoing;
-use kelson::internal::persist::snapshot::{Snapshots, snapshot_of};
-use kelson::internal::state::Store;
-use kelson::internal::storage::data_file::format::Framing;
+use kelson_store::persist::manifest::StoredManifest;
+use kelson_store::persist::snapshot::transfer::Outgoing;
+use kelson_store::persist::snapshot::{Snapshots, snapshot_of};
+use kelson_store::state::Store;
+use kelson_store::storage::data_file::format::Framing;
 use prost::Message;
 use test_support::random::Random;
 

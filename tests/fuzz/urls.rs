@@ -1,7 +1,7 @@
 //! Fuzz target for the URLs in flags and membership requests.
 
 use kelson::config::Url;
-use kelson::internal::api::grpc::validate;
+use kelson_server::api::grpc::validate;
 
 use super::engine::{Target, Verdict};
 

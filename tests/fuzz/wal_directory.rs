@@ -12,12 +12,10 @@ use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kelson::internal::base::clock::Clock;
-use kelson::internal::storage::fs::{self, Disk, OpenMode, PAGE_BYTES, SimDisk};
-use kelson::internal::storage::wal::format::{
-    Kind, Position, Record, SEGMENT_HEADER_BYTES, SegmentHeader, StreamState,
-};
-use kelson::internal::storage::wal::{Completion, LogEntry, Wal, WalOptions, WalState};
+use kelson_base::clock::Clock;
+use kelson_store::storage::fs::{self, Disk, OpenMode, PAGE_BYTES, SimDisk};
+use kelson_store::storage::wal::format::{Kind, Position, Record, SEGMENT_HEADER_BYTES, SegmentHeader, StreamState};
+use kelson_store::storage::wal::{Completion, LogEntry, Wal, WalOptions, WalState};
 
 use super::engine::{Target, Verdict};
 use super::mutate::{self, Script};

@@ -1,7 +1,7 @@
 //! Fuzz target for decoding a single WAL record or segment header, with or without a valid CRC.
 
 use bytes::Bytes;
-use kelson::internal::storage::wal::format::{Kind, Position, RECORD_HEADER_BYTES, Record, SegmentHeader, StreamState};
+use kelson_store::storage::wal::format::{Kind, Position, RECORD_HEADER_BYTES, Record, SegmentHeader, StreamState};
 use test_support::random::Random;
 
 use super::engine::{Target, Verdict};

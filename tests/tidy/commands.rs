@@ -1,6 +1,6 @@
 //! The binary's commands share code through common modules, and do not import each other.
 
-use crate::source::{BINARY, Source, load_crate};
+use crate::source::{Source, TOOLS, load};
 use crate::{expect_none, locations, paths};
 
 /// The first command of a pair offers the second, or some of its subcommands, under another name.
@@ -33,7 +33,7 @@ fn imports_of_commands(root: &str, sources: &[Source]) -> Vec<String> {
 
 #[test]
 fn commands_do_not_import_each_other() {
-    expect_none(&imports_of_commands(BINARY, &load_crate(BINARY)));
+    expect_none(&imports_of_commands(TOOLS, &load(TOOLS)));
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Rules that keep a dependency inside, or out of, one part of the source.
 
-use crate::source::{SRC, Source, load};
+use crate::source::{SRC, STORE, Source, load};
 use crate::{expect_none, locations, paths};
 
 /// Names that could make two members diverge on the same log, or make applying it block.
@@ -9,18 +9,18 @@ const NONDETERMINISTIC: [&str; 7] = ["std::time", "tokio", "getrandom", "HashMap
 /// The modules that `state` may use. Its only I/O is that of the data files, which hold its records.
 const STATE_DEPENDENCIES: [&[&str]; 8] = [
     &["state"],
-    &["config"],
-    &["proto"],
-    &["base", "charge"],
     &["storage", "data_file"],
-    &["base", "member_scope"],
-    &["base", "memory_budget"],
-    &["base", "tunable"],
+    &["kelson_base", "charge"],
+    &["kelson_base", "config"],
+    &["kelson_base", "member_scope"],
+    &["kelson_base", "memory_budget"],
+    &["kelson_base", "proto"],
+    &["kelson_base", "tunable"],
 ];
 
 fn nondeterminism_in_state(sources: &[Source]) -> Vec<String> {
     let mut findings = Vec::new();
-    for source in sources.iter().filter(|source| source.is_in("src/state")) {
+    for source in sources.iter().filter(|source| source.is_in("src/store/state")) {
         findings.extend(source.forbid(&NONDETERMINISTIC, "is not deterministic"));
         // Matched as a path, because names such as `Operand` contain it.
         let random = paths::starting_with(&source.code, "rand");
@@ -31,8 +31,9 @@ fn nondeterminism_in_state(sources: &[Source]) -> Vec<String> {
 
 fn foreign_imports_in_state(sources: &[Source]) -> Vec<String> {
     let mut findings = Vec::new();
-    for source in sources.iter().filter(|source| source.is_in("src/state")) {
-        for path in paths::within_crate(source, SRC) {
+    for source in sources.iter().filter(|source| source.is_in("src/store/state")) {
+        let from_base = paths::starting_with(&source.code, "kelson_base");
+        for path in paths::within_crate(source, STORE).into_iter().chain(from_base) {
             if !STATE_DEPENDENCIES.iter().any(|allowed| path.segments.starts_with(allowed)) {
                 let message = format!("the state machine must not use `{}`", path.segments.join("::"));
                 findings.push(source.finding(path.offset, &message));
@@ -44,14 +45,14 @@ fn foreign_imports_in_state(sources: &[Source]) -> Vec<String> {
 
 /// sled can panic or hang, so every call must pass the guards in that module.
 fn sled_outside_its_module(sources: &[Source]) -> Vec<String> {
-    let others = sources.iter().filter(|source| !source.is_in("src/storage/sled"));
+    let others = sources.iter().filter(|source| !source.is_in("src/store/storage/sled"));
     others.flat_map(|source| source.forbid(&["sled::Db", "sled::Config"], "belongs in storage::sled")).collect()
 }
 
 fn consensus_outside_raft(sources: &[Source]) -> Vec<String> {
     let mut findings = Vec::new();
-    for source in sources.iter().filter(|source| !source.is_in("src/raft")) {
-        let reason = "belongs in src/raft";
+    for source in sources.iter().filter(|source| !source.is_in("src/server/raft")) {
+        let reason = "belongs in src/server/raft";
         // The B-trees declare their own `Node` types.
         if !["struct Node ", "struct Node(", "enum Node "].iter().any(|text| source.code.contains(text)) {
             findings.extend(source.forbid(&["impl Node "], reason));
@@ -69,7 +70,7 @@ fn consensus_outside_raft(sources: &[Source]) -> Vec<String> {
 /// A value that depends on `cfg!(test)` leaves the production value untested.
 fn test_dependent_values(sources: &[Source]) -> Vec<String> {
     let mut findings = Vec::new();
-    for source in sources.iter().filter(|source| source.path != "src/base/tunable.rs") {
+    for source in sources {
         for (offset, _) in source.code.match_indices("cfg!(") {
             let predicate = source.code[offset..].split(['{', ';']).next().unwrap();
             if predicate.split(['(', ')', ',']).any(|option| option.trim() == "test") {
@@ -107,25 +108,25 @@ fn only_tunables_differ_under_test() {
 
 #[test]
 fn detects_nondeterminism_and_io_in_state() {
-    let text = "use std::time::Instant;\nuse crate::base::{clock, tunable};\nuse crate::storage;\nuse super::b;\n\
+    let text = "use std::time::Instant;\nuse kelson_base::{clock, tunable};\nuse crate::storage;\nuse super::b;\n\
                 use crate::storage::data_file::DataFile;\nuse crate::storage::wal;";
-    let sources = ["src/state/a.rs", "src/raft/a.rs"].map(|path| Source::new(path, text));
-    assert_eq!(locations(&nondeterminism_in_state(&sources)), ["src/state/a.rs:1"]);
+    let sources = ["src/store/state/a.rs", "src/server/raft/a.rs"].map(|path| Source::new(path, text));
+    assert_eq!(locations(&nondeterminism_in_state(&sources)), ["src/store/state/a.rs:1"]);
     assert_eq!(
         locations(&foreign_imports_in_state(&sources)),
-        ["src/state/a.rs:2", "src/state/a.rs:3", "src/state/a.rs:6"]
+        ["src/store/state/a.rs:3", "src/store/state/a.rs:6", "src/store/state/a.rs:2"]
     );
 }
 
 #[test]
 fn detects_rand_only_as_a_crate() {
-    let sources = [Source::new("src/state/a.rs", "Operand::Value;\nrand::random();")];
-    assert_eq!(locations(&nondeterminism_in_state(&sources)), ["src/state/a.rs:2"]);
+    let sources = [Source::new("src/store/state/a.rs", "Operand::Value;\nrand::random();")];
+    assert_eq!(locations(&nondeterminism_in_state(&sources)), ["src/store/state/a.rs:2"]);
 }
 
 #[test]
 fn detects_sled() {
-    let sources = ["src/a.rs", "src/storage/sled/a.rs"].map(|path| Source::new(path, "use sled::Db;"));
+    let sources = ["src/a.rs", "src/store/storage/sled/a.rs"].map(|path| Source::new(path, "use sled::Db;"));
     assert_eq!(locations(&sled_outside_its_module(&sources)), ["src/a.rs:1"]);
 }
 
@@ -133,13 +134,13 @@ fn detects_sled() {
 fn detects_consensus_code() {
     let text = "impl Node {}\nuse openraft::{\n    Raft,\n    RaftMetrics,\n};";
     let tree = Source::new("src/tree.rs", "enum Node {}\nimpl Node {}");
-    let sources = [Source::new("src/a.rs", text), Source::new("src/raft/a.rs", text), tree];
+    let sources = [Source::new("src/a.rs", text), Source::new("src/server/raft/a.rs", text), tree];
     assert_eq!(locations(&consensus_outside_raft(&sources)), ["src/a.rs:1", "src/a.rs:2"]);
 }
 
 #[test]
 fn detects_test_dependent_values() {
     let text = "cfg!(test);\nif cfg!(any(unix, test)) {}\ncfg!(unix);\n#[cfg(test)]";
-    let sources = ["src/a.rs", "src/base/tunable.rs"].map(|path| Source::new(path, text));
+    let sources = [Source::new("src/a.rs", text)];
     assert_eq!(locations(&test_dependent_values(&sources)), ["src/a.rs:1", "src/a.rs:2"]);
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::source::{BINARY, SRC, Source, load};
+use crate::source::{SRC, Source, TOOLS, load};
 use crate::{expect_none, locations};
 
 /// A directory with more Rust files than this usually holds more than one component.
@@ -54,8 +54,8 @@ fn directories_are_small() {
 }
 
 #[test]
-fn binary_has_no_path_attributes() {
-    expect_none(&path_attributes(&load(BINARY)));
+fn tools_have_no_path_attributes() {
+    expect_none(&path_attributes(&load(TOOLS)));
 }
 
 #[test]

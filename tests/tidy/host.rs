@@ -1,6 +1,6 @@
 //! Keeps calls that affect the whole process out of the library, which other programs embed.
 
-use crate::source::{SRC, Source, load_crate};
+use crate::source::{BASE, SERVER, STORE, Source, load};
 use crate::{expect_none, locations, paths};
 
 const REASON: &str = "affects the host process; it belongs in the binary";
@@ -45,7 +45,7 @@ fn process_wide_calls(sources: &[Source]) -> Vec<String> {
             }
         }
         // The profiler handles SIGPROF. Its endpoint refuses to start it in an embedded member.
-        if !source.is_in("src/api/http/pprof") {
+        if !source.is_in("src/server/api/http/pprof") {
             findings.extend(source.forbid(&["ProfilerGuard"], REASON));
         }
     }
@@ -54,7 +54,7 @@ fn process_wide_calls(sources: &[Source]) -> Vec<String> {
 
 #[test]
 fn library_leaves_the_process_alone() {
-    expect_none(&process_wide_calls(&load_crate(SRC)));
+    expect_none(&[BASE, STORE, SERVER].map(|root| process_wide_calls(&load(root))).concat());
 }
 
 #[test]

@@ -2,15 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::source::{BINARY, SRC, Source, load_crate};
+use crate::source::{BASE, SERVER, STORE, Source, TOOLS, load};
 use crate::{expect_none, locations, paths};
 
 /// A crate's top-level modules, highest layer first. A module may use only lower layers.
 type Layers = &'static [&'static [&'static str]];
 
-/// The library. The binary is a separate crate above all of these.
-const KELSON: Layers = &[
-    &["internal"],
+const SERVER_LAYERS: Layers = &[
     &["testing"],
     &["offline"],
     &["embed"],
@@ -20,14 +18,10 @@ const KELSON: Layers = &[
     &["diagnosis"],
     &["autopilot", "backup", "lease", "maintenance"],
     &["raft"],
-    &["persist", "watch"],
-    &["state"],
-    &["storage"],
-    &["logging", "metrics", "readable", "tls"],
-    &["config"],
-    &["proto"],
-    &["base"],
+    &["readable", "tls"],
 ];
+
+const STORE_LAYERS: Layers = &[&["persist", "watch"], &["state"], &["storage"]];
 
 const JEPSEN: Layers = &[
     &["cli"],
@@ -79,7 +73,7 @@ fn upward_imports(root: &str, sources: &[Source], layers: Layers) -> Vec<String>
     let depth = |module: &str| layers.iter().position(|layer| layer.contains(&module));
     let reexports = root_reexports(root, sources);
     let mut findings = Vec::new();
-    for source in sources {
+    for source in sources.iter().filter(|source| !source.code.is_empty()) {
         let Some(module) = source.module(root).first().copied() else { continue };
         let Some(own_depth) = depth(module) else {
             findings.push(format!("{}: add `{module}` to a layer in {}", source.path, file!()));
@@ -109,8 +103,8 @@ fn sibling_imports(root: &str, sources: &[Source]) -> Imports {
         for path in paths::within_crate(source, root) {
             let Some(level) = module.iter().zip(&path.segments).position(|(a, b)| a != b) else { continue };
             let (from, to) = (module[..=level].join("::"), path.segments[..=level].join("::"));
-            // The layers cover the library's top level, with its one exemption.
-            let is_layered = root == SRC && level == 0;
+            // The layers cover the server's top level, whose root re-exports a part of it.
+            let is_layered = root == SERVER && level == 0;
             let is_recursive = [&from, &to].iter().all(|module| MUTUALLY_RECURSIVE.contains(&module.as_str()));
             if !is_layered && !is_recursive {
                 let message = format!("`{from}` uses `{to}` in a cycle");
@@ -139,28 +133,36 @@ fn cycles(root: &str, sources: &[Source]) -> Vec<String> {
 
 #[test]
 fn modules_use_only_lower_layers() {
-    let crates = [(SRC, KELSON), ("jepsen/src", JEPSEN), ("jepsen/sim/src", SIM)];
-    expect_none(&crates.map(|(root, layers)| upward_imports(root, &load_crate(root), layers)).concat());
+    let crates = [(STORE, STORE_LAYERS), (SERVER, SERVER_LAYERS), ("jepsen/src", JEPSEN), ("jepsen/sim/src", SIM)];
+    expect_none(&crates.map(|(root, layers)| upward_imports(root, &load(root), layers)).concat());
 }
 
 #[test]
 fn sibling_modules_have_no_cycles() {
-    expect_none(&[SRC, BINARY, "jepsen/src", "jepsen/sim/src"].map(|root| cycles(root, &load_crate(root))).concat());
+    expect_none(
+        &[BASE, STORE, SERVER, TOOLS, "jepsen/src", "jepsen/sim/src"].map(|root| cycles(root, &load(root))).concat(),
+    );
 }
 
 #[test]
 fn detects_upward_and_same_layer_imports() {
     let sources = [
-        Source::new("src/lib.rs", "pub use embed::{Error, Server};"),
-        Source::new("src/raft/a.rs", "use crate::raft::b;\nuse crate::{\n    base,\n    api::X,\n};"),
-        Source::new("src/lease/mod.rs", "use super::backup;"),
-        Source::new("src/net/mod.rs", "fn f() -> crate::Error {}"),
-        Source::new("src/config/mod.rs", "use crate::logging;"),
-        Source::new("src/new.rs", ""),
+        Source::new("src/server/lib.rs", "pub use embed::{Error, Server};"),
+        Source::new("src/server/raft/a.rs", "use crate::raft::b;\nuse crate::{\n    tls,\n    api::X,\n};"),
+        Source::new("src/server/lease/mod.rs", "use super::backup;"),
+        Source::new("src/server/net/mod.rs", "fn f() -> crate::Error {}"),
+        Source::new("src/server/tls/mod.rs", "use crate::readable;"),
+        Source::new("src/server/new.rs", "fn f() {}"),
     ];
     assert_eq!(
-        locations(&upward_imports(SRC, &sources, KELSON)),
-        ["src/raft/a.rs:2", "src/lease/mod.rs:1", "src/net/mod.rs:1", "src/config/mod.rs:1", "src/new.rs"]
+        locations(&upward_imports(SERVER, &sources, SERVER_LAYERS)),
+        [
+            "src/server/raft/a.rs:2",
+            "src/server/lease/mod.rs:1",
+            "src/server/net/mod.rs:1",
+            "src/server/tls/mod.rs:1",
+            "src/server/new.rs"
+        ]
     );
 }
 

@@ -1,20 +1,20 @@
 //! Rules for the planted bugs: they stay out of `src/`, and their patches in `mutants/` apply.
 
-/// The patcher of `build.rs`. A build script exports nothing that a test could import.
+/// The patcher of the build scripts. A build script exports nothing that a test could import.
 mod patch {
     include!("../../mutants/patch.rs");
 }
 
 use std::path::Path;
 
-use kelson::internal::base::mutants::Mutant;
+use kelson_base::mutants::Mutant;
 
 use crate::source::{SRC, Source, load};
 use crate::{expect_none, locations};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 /// These select the patched copy, and so are never compiled from it.
-const CRATE_ROOTS: [&str; 2] = ["src/lib.rs", "src/bin/kelson/main.rs"];
+const CRATE_ROOTS: [&str; 4] = ["src/base/lib.rs", "src/store/lib.rs", "src/server/lib.rs", "src/tools/lib.rs"];
 
 fn hooks(sources: &[Source]) -> Vec<String> {
     let is_exempt = |source: &Source| source.path == "src/base/mutants.rs" || CRATE_ROOTS.contains(&&*source.path);

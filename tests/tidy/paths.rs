@@ -72,7 +72,7 @@ pub fn within_crate<'a>(source: &'a Source, root: &str) -> Vec<Reference<'a>> {
 #[test]
 fn every_form_of_path_is_resolved() {
     let code = "use super::{a::B, c::{self, D as E}};\nuse crate::{\n    x,\n};\nsuper::super::z(); my_crate::y();";
-    let source = Source::new("src/raft/apply.rs", code);
-    let paths: Vec<_> = within_crate(&source, "src").iter().map(|path| path.segments.join("::")).collect();
+    let source = Source::new("src/server/raft/apply.rs", code);
+    let paths: Vec<_> = within_crate(&source, "src/server").iter().map(|path| path.segments.join("::")).collect();
     assert_eq!(paths, ["x", "raft::a::B", "raft::c", "raft::c::D", "z"]);
 }

@@ -3,10 +3,12 @@
 use std::fs;
 use std::path::Path;
 
-/// The root of the library. Loading it includes the binary's files.
+/// The directory of all the product's crates.
 pub const SRC: &str = "src";
-/// The root of the binary, which is a separate crate.
-pub const BINARY: &str = "src/bin/kelson";
+pub const BASE: &str = "src/base";
+pub const STORE: &str = "src/store";
+pub const SERVER: &str = "src/server";
+pub const TOOLS: &str = "src/tools";
 
 pub struct Source {
     /// The path from the repository root, with forward slashes.
@@ -18,7 +20,7 @@ pub struct Source {
 
 impl Source {
     pub fn new(path: &str, text: &str) -> Self {
-        let is_test = path.ends_with("/tests.rs") || path.contains("/tests/");
+        let is_test = path.ends_with("/tests.rs") || path.ends_with("/test_util.rs") || path.contains("/tests/");
         // Clippy's `items_after_test_module` keeps an inline test module last in its file.
         let lines = text.lines().take_while(|line| !is_test && !line.ends_with("mod tests {"));
         let code: Vec<_> = lines.map(|line| if line.trim_start().starts_with("//") { "" } else { line }).collect();
@@ -51,12 +53,15 @@ impl Source {
     }
 }
 
-/// Loads all Rust files under `directory`, sorted by path.
+/// Loads the Rust files under `directory`, sorted by path, without build scripts and generated code.
 pub fn load(directory: &str) -> Vec<Source> {
     let mut sources = Vec::new();
     for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(directory)).unwrap() {
         let entry = entry.unwrap();
         let path = format!("{directory}/{}", entry.file_name().display());
+        if path.ends_with("/generated") || path.ends_with("/build.rs") {
+            continue;
+        }
         if entry.path().is_dir() {
             sources.extend(load(&path));
         } else if entry.path().extension().is_some_and(|extension| extension == "rs") {
@@ -65,12 +70,6 @@ pub fn load(directory: &str) -> Vec<Source> {
     }
     sources.sort_by(|a, b| a.path.cmp(&b.path));
     sources
-}
-
-/// Loads the crate at `root`, without the separate crates in its `bin` directory.
-pub fn load_crate(root: &str) -> Vec<Source> {
-    let binaries = format!("{root}/bin");
-    load(root).into_iter().filter(|source| !source.is_in(&binaries)).collect()
 }
 
 #[test]

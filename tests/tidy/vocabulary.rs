@@ -30,7 +30,7 @@ const ALLOWED: &[(&str, &str)] = &[
     // A released variant of `client::Error`. Variants cannot have aliases.
     ("NobodyRuns", SRC),
     // A file name in the data directories of earlier releases.
-    ("\"records/hibernated\"", "src/persist/upgrade"),
+    ("\"records/hibernated\"", "src/store/persist/upgrade"),
     // A mutant. `jepsen prove --only` and an environment variable select it by this name.
     ("StrangerBelieved", SRC),
     ("\"stranger-believed\"", "src/base/mutants.rs"),

@@ -4,7 +4,7 @@ import { spawn } from 'node:child_process';
 import { once } from 'node:events';
 import { createServer } from 'node:net';
 import { join } from 'node:path';
-import { base64Of, encode } from '../../src/api/http/ui/values.js';
+import { base64Of, encode } from '../../src/server/api/http/ui/values.js';
 
 async function freeUrls(count) {
   const servers = Array.from({ length: count }, () => createServer().listen(0, '127.0.0.1'));

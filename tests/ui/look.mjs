@@ -8,7 +8,7 @@ import { spawn } from 'node:child_process';
 import { mkdtempSync, readFileSync, rmSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
-import { base64Of, encode } from '../../src/api/http/ui/values.js';
+import { base64Of, encode } from '../../src/server/api/http/ui/values.js';
 import { open, pause } from './browser.mjs';
 import { pod } from './cluster.mjs';
 

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use kelson::internal::raft::Node;
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
+use kelson_server::raft::Node;
 
 use crate::clients::Clients;
 use crate::determinism::{self, EPOCH_SECONDS};
@@ -143,7 +143,7 @@ impl Cluster {
             cluster_id,
         };
         if mutant == Some(Mutant::LyingSync) {
-            (0..count).for_each(|slot| cluster.set_faults(slot, kelson::internal::storage::fs::Faults::default()));
+            (0..count).for_each(|slot| cluster.set_faults(slot, kelson_store::storage::fs::Faults::default()));
         }
         cluster
     }
@@ -263,7 +263,7 @@ impl Cluster {
         self.end(slot);
         self.world.connections.set_port_closed(slot, false);
         self.slots[slot].disk.lock().inner.crash(keep, seed);
-        self.set_faults(slot, kelson::internal::storage::fs::Faults::default());
+        self.set_faults(slot, kelson_store::storage::fs::Faults::default());
         for &other in others.iter().filter(|&&other| !self.is_held(slot, other)) {
             self.sim.repair(host(slot), host(other));
             for (from, to) in [(slot, other), (other, slot)] {
@@ -291,7 +291,7 @@ impl Cluster {
         self.end(slot);
         *self.slots[slot].assigned_member.lock() = None;
         *self.slots[slot].disk.lock() = TracedDisk::new(slot as u32, self.world.monitor.trace.clone());
-        self.set_faults(slot, kelson::internal::storage::fs::Faults::default());
+        self.set_faults(slot, kelson_store::storage::fs::Faults::default());
         self.world.clients.reset_slot(slot);
     }
 
@@ -320,7 +320,7 @@ impl Cluster {
             self.end(slot);
             *self.slots[slot].disk.lock() = disk;
             *self.slots[slot].assigned_member.lock() = assigned_member;
-            self.set_faults(slot, kelson::internal::storage::fs::Faults::default());
+            self.set_faults(slot, kelson_store::storage::fs::Faults::default());
             self.start(slot);
         }
     }
@@ -375,13 +375,13 @@ impl Cluster {
     }
 
     /// Replaces the active disk faults of `slot`.
-    pub fn set_faults(&self, slot: usize, faults: kelson::internal::storage::fs::Faults) {
+    pub fn set_faults(&self, slot: usize, faults: kelson_store::storage::fs::Faults) {
         let lying_sync = self.world.plan.mutant == Some(Mutant::LyingSync);
         self.slots[slot]
             .disk
             .lock()
             .inner
-            .set_faults(kelson::internal::storage::fs::Faults { fake_sync: lying_sync, ..faults });
+            .set_faults(kelson_store::storage::fs::Faults { fake_sync: lying_sync, ..faults });
     }
 
     /// Sets the wall clock offset of `slot`.

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use kelson::internal::storage::fs::{Disk, File, Kind, Lock, OpenMode, SimDisk};
+use kelson_store::storage::fs::{Disk, File, Kind, Lock, OpenMode, SimDisk};
 
 use crate::trace::Trace;
 
@@ -209,7 +209,7 @@ impl File for TracedFile {
 
 #[cfg(test)]
 mod tests {
-    use kelson::internal::storage::fs::Faults;
+    use kelson_store::storage::fs::Faults;
 
     use super::*;
 

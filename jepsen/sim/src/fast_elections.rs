@@ -1,6 +1,6 @@
 //! Counts the elections that follow a refused redial, so that a summary shows if a run had any.
 
-use kelson::internal::raft::Node;
+use kelson_server::raft::Node;
 use parking_lot::Mutex;
 
 type ReadCounter = Box<dyn Fn() -> u64 + Send>;

@@ -157,7 +157,7 @@ fn simulate(
         println!("{heading}");
     }
     if args.cold {
-        kelson::internal::base::memory_budget::set_hot_bytes(1);
+        kelson_base::memory_budget::set_hot_bytes(1);
     }
     install_panic_hook();
     determinism::begin(seed);

@@ -4,20 +4,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kelson::Config;
-use kelson::config::{ClusterState, ids};
-use kelson::internal::api::grpc::Limits;
-use kelson::internal::api::grpc::authn::Authenticator;
-use kelson::internal::api::grpc::authn::token::Tokens;
-use kelson::internal::api::grpc::kv::Kv;
-use kelson::internal::api::grpc::lease::Lease;
-use kelson::internal::api::grpc::limits::quota::Quota;
-use kelson::internal::api::grpc::limits::response_budget::ResponseBudget;
-use kelson::internal::api::grpc::peer::PeerService;
-use kelson::internal::base::clock::Clock;
-use kelson::internal::raft::membership::Change;
-use kelson::internal::raft::{Identity, Node};
-use kelson::internal::storage::wal::WalOptions;
+use kelson_base::clock::Clock;
+use kelson_base::config::Config;
+use kelson_base::config::{ClusterState, ids};
+use kelson_server::api::grpc::Limits;
+use kelson_server::api::grpc::authn::Authenticator;
+use kelson_server::api::grpc::authn::token::Tokens;
+use kelson_server::api::grpc::kv::Kv;
+use kelson_server::api::grpc::lease::Lease;
+use kelson_server::api::grpc::limits::quota::Quota;
+use kelson_server::api::grpc::limits::response_budget::ResponseBudget;
+use kelson_server::api::grpc::peer::PeerService;
+use kelson_server::raft::membership::Change;
+use kelson_server::raft::{Identity, Node};
+use kelson_store::storage::wal::WalOptions;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -301,7 +301,7 @@ async fn run_until_failure(world: World, slot: &Arc<Slot>) -> Result<String, Box
         served = serving => match served { Err(error) => error.to_string(), Ok(never) => match never {} },
         reason = node.failed() => reason,
         never = lessor.run(node, grace) => match never {},
-        never = kelson::internal::maintenance::corrupt::run_periodic(node, CORRUPT_CHECK_INTERVAL) => match never {},
+        never = kelson_server::maintenance::corrupt::run_periodic(node, CORRUPT_CHECK_INTERVAL) => match never {},
         error = working => error.to_string(),
         () = slot.wait_for_stop() => {
             node.shutdown().await;

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use jepsen::history::op::{Failure, Kv, Op, Outcome, Request};
 use jepsen::history::stream::{Entry as Revision, Event, Log, Message, Stream};
-use kelson::internal::persist::raft_types::Proposal;
-use kelson::internal::raft::sim_observer::Observer;
-use kelson::internal::state::{ChangeKind, Command, Store};
-use kelson::internal::storage::wal::LogEntry;
-use kelson::proto::Record;
+use kelson_base::proto::Record;
+use kelson_server::raft::sim_observer::Observer;
+use kelson_store::persist::raft_types::Proposal;
+use kelson_store::state::{ChangeKind, Command, Store};
+use kelson_store::storage::wal::LogEntry;
 use parking_lot::Mutex;
 
 use crate::invariant::applied::{ApplyPosition, Progress};

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jepsen::rng::Rng;
-use kelson::internal::raft::membership::Change;
-use kelson::internal::storage::fs::Faults;
+use kelson_server::raft::membership::Change;
+use kelson_store::storage::fs::Faults;
 
 use crate::cluster::{Cluster, ProcessExit};
 use crate::member::{AdminRequest, STOPPED};

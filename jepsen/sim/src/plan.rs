@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use jepsen::rng::Rng;
-use kelson::internal::base::mutants;
+use kelson_base::mutants;
 
 /// A kind of fault. Each run enables a random subset (swarm testing).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

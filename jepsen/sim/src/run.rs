@@ -293,7 +293,7 @@ fn has_converged(cluster: &Cluster, member_slots: &[usize]) -> bool {
     let all: Option<Vec<_>> =
         member_slots.iter().map(|&slot| Some(cluster.slots[slot].live.lock().as_ref()?.node.clone())).collect();
     let Some(nodes) = all else { return false };
-    let place = |node: &kelson::internal::raft::Node| {
+    let place = |node: &kelson_server::raft::Node| {
         (node.status().applied_index, node.store().revision(), node.store().hash_kv(0))
     };
     let first = place(&nodes[0]);

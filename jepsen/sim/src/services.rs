@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use kelson::internal::api::grpc::kv::Kv;
-use kelson::internal::api::grpc::lease::Lease;
-use kelson::internal::raft::Node;
-use kelson::internal::watch::Hub;
+use kelson_server::api::grpc::kv::Kv;
+use kelson_server::api::grpc::lease::Lease;
+use kelson_server::raft::Node;
+use kelson_store::watch::Hub;
 
 /// Handles to the services of a ready member.
 #[derive(Clone)]

@@ -83,7 +83,7 @@ mod tests {
     #[cfg(not(feature = "simulation"))]
     #[tokio::test]
     async fn values_are_dropped_on_one_background_thread() {
-        use crate::base::blocking::drop_later;
+        use crate::blocking::drop_later;
         let (dropped_on, threads) = sync_channel(100);
         let (allow, gate) = sync_channel(1);
         drop_later(DropProbe { gate: Some(gate), dropped_on: dropped_on.clone() });

@@ -26,7 +26,7 @@ use tokio::sync::oneshot;
 
 #[cfg(not(feature = "simulation"))]
 use super::member_scope;
-use crate::base::task::{self, Task};
+use crate::task::{self, Task};
 
 pub use deferred_drop::DropQueue;
 pub use single_flight::{SingleFlight, StartGuard};

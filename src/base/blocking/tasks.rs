@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::MutexGuard;
 use tokio::sync::Notify;
 
-use crate::base::task::{self, Task};
+use crate::task::{self, Task};
 
 /// Handle to a running background loop.
 pub struct WorkerLoop(Task<()>);

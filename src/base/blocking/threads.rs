@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use parking_lot::{Condvar, MutexGuard};
 
-use crate::base::member_scope;
+use crate::member_scope;
 
 /// Handle to a running background loop.
 pub struct WorkerLoop(JoinHandle<()>);

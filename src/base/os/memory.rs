@@ -79,7 +79,7 @@ macro_rules! disable_huge_pages_before_main {
         #[unsafe(link_section = ".init_array.00099")]
         static EARLY_INIT: extern "C" fn() = {
             extern "C" fn start() {
-                ::kelson::internal::base::os::memory::set_huge_pages(false);
+                $crate::os::memory::set_huge_pages(false);
             }
             start
         };

@@ -16,7 +16,7 @@ fn expects_linux() -> bool {
 #[test]
 fn fallbacks_pass_the_same_tests() {
     let output = Command::new(std::env::current_exe().unwrap())
-        .args(["--format=pretty", "--color=never", "base::os::", "--skip=fallbacks_pass_the_same_tests"])
+        .args(["--format=pretty", "--color=never", "os::", "--skip=fallbacks_pass_the_same_tests"])
         .env(PORTABLE_VARIABLE, "1")
         .output()
         .unwrap();

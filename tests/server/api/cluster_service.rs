@@ -1,8 +1,8 @@
 //! Tests of the Cluster service over gRPC, mostly on a single member.
 
 use kelson::config::{ClusterState, Url};
-use kelson::proto::etcdserverpb as pb;
 use kelson::{Config, Server};
+use kelson_base::proto::etcdserverpb as pb;
 use test_support::port;
 use test_support::wait::until;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

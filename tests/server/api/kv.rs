@@ -1,7 +1,7 @@
 //! Tests of the KV service over gRPC: ranges, puts, deletes, transactions and compaction.
 
 use kelson::Config;
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
 use pb::range_request::{SortOrder, SortTarget};
 use pb::response_op::Response;
 use tonic::Code;

@@ -1,6 +1,6 @@
 //! Tests of the Lease service over gRPC: grant, keep-alive, time-to-live, revoke and expiry.
 
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
 use test_support::wait::until;
 use tonic::Code;
 

@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::process::{Command, Stdio};
 
-use kelson::proto::{etcdserverpb as pb, v3electionpb, v3lockpb};
+use kelson_base::proto::{etcdserverpb as pb, v3electionpb, v3lockpb};
 use test_support::member::Member;
 use test_support::wait::{WAIT_TIMEOUT, until};
 use tokio::task::JoinHandle;

@@ -1,7 +1,7 @@
 //! Tests of the Maintenance and health services over gRPC.
 
 use aws_lc_rs::digest::{SHA256, digest};
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
 use test_support::wait::until;
 use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;

@@ -11,7 +11,7 @@ use flate2::write::GzEncoder;
 use http::{HeaderMap, Method, Request, StatusCode};
 use kelson::Config;
 use kelson::config::{RateLimits, Url};
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
 use prost::Message;
 use test_support::member::Member;
 use test_support::port::free_port;

@@ -1,6 +1,6 @@
 //! Tests of the Watch service over gRPC: event content, ordering and progress notifications.
 
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
 use pb::watch_create_request::FilterType;
 use pb::watch_request::RequestUnion;
 

@@ -2,9 +2,9 @@
 
 use std::io::Read;
 
-use kelson::internal::base::chunk_reader::ChunkReader;
-use kelson::internal::storage::fs::compressed;
-use kelson::internal::storage::wal::LogEntry;
+use kelson_base::chunk_reader::ChunkReader;
+use kelson_store::storage::fs::compressed;
+use kelson_store::storage::wal::LogEntry;
 
 use super::*;
 

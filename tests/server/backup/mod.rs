@@ -18,17 +18,17 @@ use std::{fs, io};
 
 use kelson::Server;
 use kelson::config::{Backup, DiskReserve, Encryption};
-use kelson::internal::backup;
-use kelson::internal::backup::catalog::{BaseBackup, Catalog, RestorePoint, Segment};
-use kelson::internal::backup::restore::{RestoredState, restore_to};
-use kelson::internal::backup::segment::{self, Record};
-use kelson::internal::backup::store::{BackupStore, DirectoryStore, ObjectInfo};
-use kelson::internal::backup::verify::verify;
-use kelson::internal::state::meta::Meta;
-use kelson::internal::state::{HashKv, Store};
-use kelson::internal::storage::fs::RealDisk;
-use kelson::proto::etcdserverpb as pb;
 use kelson::testing::Cluster;
+use kelson_base::proto::etcdserverpb as pb;
+use kelson_server::backup;
+use kelson_server::backup::catalog::{BaseBackup, Catalog, RestorePoint, Segment};
+use kelson_server::backup::restore::{RestoredState, restore_to};
+use kelson_server::backup::segment::{self, Record};
+use kelson_server::backup::store::{BackupStore, DirectoryStore, ObjectInfo};
+use kelson_server::backup::verify::verify;
+use kelson_store::state::meta::Meta;
+use kelson_store::state::{HashKv, Store};
+use kelson_store::storage::fs::RealDisk;
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
@@ -534,8 +534,8 @@ async fn restored_cluster_starts_new_timeline_and_keeps_the_old() {
     let back = *old.keys().nth(10).unwrap();
     let file = scratch.path().join("snapshot.db");
     export(&backups, RestorePoint::Revision(back), &file);
-    let source = kelson::restore::Source { file, bump_revision: Some(0), ..Default::default() };
-    kelson::restore::restore(&config("second"), &source).unwrap();
+    let source = kelson_server::bootstrap::restore::Source { file, bump_revision: Some(0), ..Default::default() };
+    kelson_server::bootstrap::restore::restore(&config("second"), &source).unwrap();
     let server = Server::start(config("second")).await.unwrap();
     let channel = tonic::transport::Endpoint::from_shared(server.client_endpoint()).unwrap().connect().await.unwrap();
     assert_eq!(server.node().store().hash_kv(0).unwrap(), old[&back].0);
@@ -575,8 +575,8 @@ async fn new_timeline_supersedes_one_dated_in_the_future() {
     let ahead = format!("{}-20991219T010733.123Z", &name[..16]);
     fs::rename(backups.join(&name), backups.join(&ahead)).unwrap();
 
-    let source = kelson::restore::Source { file, ..Default::default() };
-    kelson::restore::restore(&config("second"), &source).unwrap();
+    let source = kelson_server::bootstrap::restore::Source { file, ..Default::default() };
+    kelson_server::bootstrap::restore::restore(&config("second"), &source).unwrap();
     let server = Server::start(config("second")).await.unwrap();
     server.client().put("new", "value").await.unwrap();
     let new = read_state(server.node().store());
@@ -845,7 +845,7 @@ async fn flaky_s3_store_causes_no_lost_or_torn_backups() {
         let at = revision.to_string();
         let (code, printed) = ask(&["backup", "save", file.to_str().unwrap(), "--from", from, "--at", &at]);
         assert_eq!(code, 0, "{printed}");
-        let found = kelson::internal::storage::etcd_snapshot::SnapshotReader::open(&file).unwrap().hash_kv(0).unwrap();
+        let found = kelson_store::storage::etcd_snapshot::SnapshotReader::open(&file).unwrap().hash_kv(0).unwrap();
         assert_eq!((found.revision, found.hash), (revision, hash));
     }
     let damaged = store.paths().into_iter().rfind(|path| path.contains("/log-")).unwrap();

@@ -5,12 +5,12 @@
 
 use std::sync::atomic::AtomicU64;
 
-use kelson::internal::base::clock::Clock;
-use kelson::internal::base::tunable::test_size;
-use kelson::proto::kms::key_management_service_server::KeyManagementService;
-use kelson::proto::kms::{
+use kelson_base::clock::Clock;
+use kelson_base::proto::kms::key_management_service_server::KeyManagementService;
+use kelson_base::proto::kms::{
     DecryptRequest, DecryptResponse, EncryptRequest, EncryptResponse, StatusRequest, StatusResponse,
 };
+use kelson_base::tunable::test_size;
 use test_support::bucket_server::Quirks;
 use test_support::member::start_all;
 use test_support::random::Random;

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use kelson::config::{ClusterState, Url};
-use kelson::internal::autopilot::{self, Role};
-use kelson::internal::raft::membership::Change;
-use kelson::internal::state::Command;
-use kelson::proto::etcdserverpb::Member;
-use kelson::proto::etcdserverpb::kv_client::KvClient;
-use kelson::proto::peer::JoinRequest;
 use kelson::{Config, Server};
+use kelson_base::proto::etcdserverpb::Member;
+use kelson_base::proto::etcdserverpb::kv_client::KvClient;
+use kelson_base::proto::peer::JoinRequest;
+use kelson_server::autopilot::{self, Role};
+use kelson_server::raft::membership::Change;
+use kelson_store::state::Command;
 use test_support::port::free_url;
 use test_support::wait::{WAIT_TIMEOUT, until};
 use tonic::Request;

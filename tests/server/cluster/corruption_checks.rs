@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use kelson::config::FeatureGates;
-use kelson::internal::base::member_scope::standalone;
-use kelson::internal::state::Command;
-use kelson::proto::etcdserverpb as pb;
 use kelson::{Config, Server};
+use kelson_base::member_scope::standalone;
+use kelson_base::proto::etcdserverpb as pb;
+use kelson_store::state::Command;
 use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;
 use test_support::wait::until;

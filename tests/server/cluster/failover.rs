@@ -1,8 +1,8 @@
 //! Failover after the leader's process has died. The election timeout is too long to play a part.
 
 use futures_util::future::join_all;
-use kelson::proto::etcdserverpb as pb;
 use kelson::testing::Cluster;
+use kelson_base::proto::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use test_support::port::free_url;

@@ -1,7 +1,7 @@
 //! Tests of a member that has not served yet, as installers see it: restarts without the
 //! `--initial-*` flags, TCP probes, and peers that run etcd.
 
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
 use test_support::command::stdout_of;
 use test_support::member::{Member, initial_cluster};
 use test_support::port::free_url;

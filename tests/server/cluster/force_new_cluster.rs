@@ -2,7 +2,7 @@
 
 use kelson::Config;
 use kelson::config::{ClusterState, Url};
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
 use test_support::port::free_port;
 
 use crate::helpers::dataset::REVISION_BUMP;

@@ -7,10 +7,10 @@ use std::path::Path;
 use std::process::Command;
 
 use kelson::config::Url;
-use kelson::proto::etcdserverpb as pb;
-use kelson::proto::peer::peer_client::PeerClient;
-use kelson::proto::peer::{ConfirmRequest, Envelope};
 use kelson::{Config, Server};
+use kelson_base::proto::etcdserverpb as pb;
+use kelson_base::proto::peer::peer_client::PeerClient;
+use kelson_base::proto::peer::{ConfirmRequest, Envelope};
 use test_support::command::stdout_of;
 use test_support::member::{Member, initial_cluster, start_all};
 use test_support::port::free_url;

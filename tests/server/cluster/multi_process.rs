@@ -7,8 +7,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
-use kelson::internal::bootstrap::revision_bump::for_each_member;
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
+use kelson_server::bootstrap::revision_bump::for_each_member;
 use rustix::process::Signal;
 use test_support::authority::{Authority, Leaf};
 use test_support::etcd::etcd_tool;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
 use test_support::command::stdout_of;
 use test_support::member::{Member, initial_cluster, start_all};
 use test_support::wait::until;

@@ -4,10 +4,10 @@
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-use kelson::proto::etcdserverpb::alarm_request::AlarmAction;
-use kelson::proto::etcdserverpb::kv_client::KvClient;
-use kelson::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use kelson::proto::etcdserverpb::{AlarmRequest, AlarmType};
+use kelson_base::proto::etcdserverpb::alarm_request::AlarmAction;
+use kelson_base::proto::etcdserverpb::kv_client::KvClient;
+use kelson_base::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use kelson_base::proto::etcdserverpb::{AlarmRequest, AlarmType};
 use rustix::process::Signal;
 use serde_json::Value;
 use test_support::authority::Authority;
@@ -278,7 +278,7 @@ async fn a_missing_client_certificate_is_not_reported_as_an_outage() {
 fn refused_connection_fails_fast() {
     for command in ["explain", "top"] {
         let long = if command == "explain" { "--time=1m" } else { "--once" };
-        let clock = kelson::internal::base::clock::Clock::system();
+        let clock = kelson_base::clock::Clock::system();
         let begin = clock.now();
         let (text, code) = run_kelson(command, "127.0.0.1:1", &[long]);
         assert!((clock.now() - begin).as_secs() < 5, "{command} waited for an answer:\n{text}");

@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use kelson::proto::{etcdserverpb as pb, v3electionpb, v3lockpb};
+use kelson_base::proto::{etcdserverpb as pb, v3electionpb, v3lockpb};
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;
 use pb::watch_client::WatchClient;

@@ -7,10 +7,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use kelson::config::DiskReserve;
-use kelson::internal::base::os;
-use kelson::internal::persist::manifest;
-use kelson::proto::etcdserverpb as pb;
 use kelson::{Config, Server};
+use kelson_base::os;
+use kelson_base::proto::etcdserverpb as pb;
+use kelson_store::persist::manifest;
 use test_support::member::Member;
 use test_support::wait::{WAIT_TIMEOUT, until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

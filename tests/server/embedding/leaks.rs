@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kelson::config::Url;
-use kelson::internal::base::os;
 use kelson::{Config, Server};
+use kelson_base::os;
 use test_support::wait::{WAIT_TIMEOUT, until};
 use tokio::time::Instant;
 

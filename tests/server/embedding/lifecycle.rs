@@ -7,8 +7,8 @@ use std::path::Path;
 
 use futures_util::FutureExt;
 use kelson::config::{ClusterState, Parsed};
-use kelson::proto::etcdserverpb as pb;
 use kelson::{Config, Server};
+use kelson_base::proto::etcdserverpb as pb;
 
 use crate::helpers::grpc::{delete, error_of, put, range};
 use crate::helpers::test_server::TestServer;

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use kelson::config::{ClusterState, TlsConfig, Url};
-use kelson::proto::etcdserverpb as pb;
 use kelson::{Config, Role, Server, Status, Subscription};
+use kelson_base::proto::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;

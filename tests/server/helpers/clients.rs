@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use kelson::proto::etcdserverpb as pb;
-use kelson::proto::peer::peer_client::PeerClient;
-use kelson::proto::peer::{Envelope, MembersRequest, MembersResponse};
+use kelson_base::proto::etcdserverpb as pb;
+use kelson_base::proto::peer::peer_client::PeerClient;
+use kelson_base::proto::peer::{Envelope, MembersRequest, MembersResponse};
 use parking_lot::Mutex;
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;

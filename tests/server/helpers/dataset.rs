@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use kelson::proto::Record;
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::Record;
+use kelson_base::proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;

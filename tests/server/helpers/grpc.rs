@@ -1,7 +1,7 @@
 //! Builders for gRPC requests, and helpers for their responses and streams.
 
 use bytes::Bytes;
-use kelson::proto::{etcdserverpb as pb, mvccpb};
+use kelson_base::proto::{etcdserverpb as pb, mvccpb};
 use pb::request_op::Request;
 use test_support::wait::WAIT_TIMEOUT;
 use tokio::sync::mpsc;

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
 use test_support::command::run;
 use test_support::member::{Member, start_all};
 use test_support::wait::WAIT_TIMEOUT;

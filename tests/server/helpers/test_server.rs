@@ -7,8 +7,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use kelson::proto::etcdserverpb as pb;
 use kelson::{Config, Server};
+use kelson_base::proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;

@@ -5,12 +5,10 @@
 
 use std::path::Path;
 
-use kelson::internal::storage::etcd_snapshot::{
-    Bucket, ConfState, Meta, STORAGE_VERSION, SnapshotReader, SnapshotWriter,
-};
-use kelson::internal::storage::revision_key::RevisionKey;
-use kelson::proto::leasepb::Lease;
-use kelson::proto::{Put, Record};
+use kelson_base::proto::leasepb::Lease;
+use kelson_base::proto::{Put, Record};
+use kelson_store::storage::etcd_snapshot::{Bucket, ConfState, Meta, STORAGE_VERSION, SnapshotReader, SnapshotWriter};
+use kelson_store::storage::revision_key::RevisionKey;
 use test_support::command::stdout_of;
 use test_support::etcd::etcd_dir;
 

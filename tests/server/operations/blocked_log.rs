@@ -37,7 +37,7 @@ async fn member_serves_while_its_log_is_blocked_and_writes_the_lines_later() {
     assert!(BufReader::new(reader).lines().any(|line| line.unwrap().contains("ready to serve client requests")));
 
     // The reader is closed now, so further lines are lost.
-    let compaction = kelson::proto::etcdserverpb::CompactionRequest { revision: 2, physical: true };
+    let compaction = kelson_base::proto::etcdserverpb::CompactionRequest { revision: 2, physical: true };
     member.client().kv(0).compact(compaction).await.unwrap();
     let is_counted = async || {
         let (_, metrics) = http_get(&member.client_url, "/metrics").await;

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use kelson::config::ClusterState;
-use kelson::internal::base::member_scope::standalone;
-use kelson::proto::etcdserverpb as pb;
 use kelson::{Config, Server};
+use kelson_base::member_scope::standalone;
+use kelson_base::proto::etcdserverpb as pb;
 use test_support::wait::{until, until_stalled};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

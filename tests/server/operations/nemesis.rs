@@ -1,6 +1,6 @@
 //! A short run of the operator nemesis. `jepsen operator` runs the full version.
 
-use kelson::internal::base::tunable::test_size;
+use kelson_base::tunable::test_size;
 use test_support::operator::report::Report;
 use test_support::operator::{self, Action, Options};
 

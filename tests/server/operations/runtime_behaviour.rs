@@ -7,7 +7,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::service::TowerToHyperService;
 use kelson::Config;
 use kelson::config::DistributedTracing;
-use kelson::proto::{etcdserverpb as pb, traces};
+use kelson_base::proto::{etcdserverpb as pb, traces};
 use pb::auth_client::AuthClient;
 use pb::downgrade_request::DowngradeAction;
 use pb::kv_client::KvClient;

@@ -1,7 +1,7 @@
 //! Tests of the status page: its static assets, its data endpoints and their access control.
 
 use kelson::Config;
-use kelson::proto::{authpb, etcdserverpb as pb};
+use kelson_base::proto::{authpb, etcdserverpb as pb};
 use serde_json::Value;
 use test_support::port;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use kelson::config::Encryption;
-use kelson::internal::persist::manifest::StoredManifest;
-use kelson::internal::persist::upgrade::image_state;
-use kelson::internal::storage::data_dir::DataDir;
-use kelson::internal::storage::data_file::{DataFile, DataFiles, Options};
-use kelson::internal::storage::fs::{RealDisk, encrypted};
+use kelson_store::persist::manifest::StoredManifest;
+use kelson_store::persist::upgrade::image_state;
+use kelson_store::storage::data_dir::DataDir;
+use kelson_store::storage::data_file::{DataFile, DataFiles, Options};
+use kelson_store::storage::fs::{RealDisk, encrypted};
 use serde_json::Value;
 use test_support::member::Member;
 use test_support::wait::until;

@@ -16,10 +16,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use kelson::config::{DiskReserve, Encryption};
-use kelson::internal::base::member_scope::standalone;
-use kelson::proto::etcdserverpb as pb;
 use kelson::testing::Cluster;
 use kelson::{Config, Server};
+use kelson_base::member_scope::standalone;
+use kelson_base::proto::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;
 use serde_json::Value;

@@ -5,7 +5,7 @@ use std::fs;
 use std::process::Output;
 use std::time::Duration;
 
-use kelson::internal::base::clock::Clock;
+use kelson_base::clock::Clock;
 use serde_json::Value;
 use test_support::command::{ChildGuard, spawn};
 use test_support::port::free_port;

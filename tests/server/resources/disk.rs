@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kelson::Config;
 use kelson::config::DiskReserve;
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
 use test_support::member::{Member, start_all};
 use test_support::namespaces::can_mount;
 use test_support::wait::{WAIT_TIMEOUT, until, until_stalled};

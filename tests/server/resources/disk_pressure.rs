@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
 use rustix::process::Signal;
 use test_support::bucket_server::BucketServer;
 use test_support::member::{Member, start_all};

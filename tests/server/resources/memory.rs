@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::process::Command;
 
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
 use pb::watch_client::WatchClient;
 use serde_json::Value;
 use test_support::member::{Member, initial_cluster, start_all};
@@ -130,7 +130,7 @@ fn object_revision(object: usize, round: usize) -> i64 {
 }
 
 #[track_caller]
-fn assert_is_object(record: &kelson::proto::Record, object: usize, round: usize) {
+fn assert_is_object(record: &kelson_base::proto::Record, object: usize, round: usize) {
     assert_eq!(record.key(), object_key(object).as_bytes());
     assert_eq!((record.mod_revision(), record.version()), (object_revision(object, round), round as i64 + 1));
     assert!(record.value() == object_value(object, round).as_bytes(), "the value of {object} in round {round}");

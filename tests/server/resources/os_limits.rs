@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
 use tempfile::TempDir;
 use test_support::member::{Member, initial_cluster};
 use test_support::namespaces::can_mount;

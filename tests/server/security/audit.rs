@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use kelson::Config;
 use kelson::config::{AuditFilter, AuditLog};
-use kelson::proto::etcdserverpb as pb;
-use kelson::proto::v3lockpb::LockRequest;
-use kelson::proto::v3lockpb::lock_client::LockClient;
+use kelson_base::proto::etcdserverpb as pb;
+use kelson_base::proto::v3lockpb::LockRequest;
+use kelson_base::proto::v3lockpb::lock_client::LockClient;
 use pb::watch_request::RequestUnion;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

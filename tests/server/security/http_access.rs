@@ -4,8 +4,8 @@ use std::path::Path;
 use std::process::Command;
 
 use kelson::config::{TlsConfig, Url};
-use kelson::proto::etcdserverpb::kv_client::KvClient;
 use kelson::{Config, Server};
+use kelson_base::proto::etcdserverpb::kv_client::KvClient;
 use test_support::authority::Authority;
 use test_support::port::free_url;
 use test_support::route::Route;

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use hyper_util::rt::TokioIo;
 use kelson::config::{TlsConfig, TlsVersion, Url};
-use kelson::proto::{authpb, etcdserverpb as pb};
 use kelson::{Config, Server};
+use kelson_base::proto::{authpb, etcdserverpb as pb};
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
 use rustls::client::danger::ServerCertVerifier;

@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use kelson::internal::persist::applied_state::AppliedState;
-use kelson::internal::persist::manifest::{NAMES, StoredManifest};
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
+use kelson_store::persist::applied_state::AppliedState;
+use kelson_store::persist::manifest::{NAMES, StoredManifest};
 use test_support::member::Member;
 use test_support::wait::until;
 

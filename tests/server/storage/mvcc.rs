@@ -4,10 +4,10 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use kelson::internal::persist::flush::flush;
-use kelson::internal::state::{Command, Error, Store};
-use kelson::internal::storage::data_file::DataFiles;
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
+use kelson_store::persist::flush::flush;
+use kelson_store::state::{Command, Error, Store};
+use kelson_store::storage::data_file::DataFiles;
 use pb::request_op::Request;
 
 const ACCOUNTS: u64 = 100;
@@ -31,7 +31,7 @@ fn accounts(revision: i64) -> pb::RangeRequest {
     between("account/", "account0", revision)
 }
 
-fn sum(kvs: &[kelson::proto::Record]) -> u64 {
+fn sum(kvs: &[kelson_base::proto::Record]) -> u64 {
     kvs.iter().map(|kv| std::str::from_utf8(kv.value()).unwrap().parse::<u64>().unwrap()).sum()
 }
 

@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use kelson::proto::etcdserverpb as pb;
-use kelson::proto::peer;
+use kelson_base::proto::etcdserverpb as pb;
+use kelson_base::proto::peer;
 use test_support::command::run;
 use test_support::member::{Member, start_all};
 use test_support::random::Random;

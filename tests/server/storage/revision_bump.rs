@@ -1,6 +1,6 @@
 //! A store that continues from an older state never issues a revision that a client may have seen.
 
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
 use pb::watch_client::WatchClient;
 use pb::watch_request::RequestUnion;
 use test_support::command::stdout_of;
@@ -86,10 +86,13 @@ async fn etcd_starts_on_a_bumped_export() {
 #[tokio::test]
 async fn second_restore_of_a_file_continues_above_the_first() {
     let scratch = Scratch::new();
-    let source = kelson::restore::Source { file: save(&scratch, "k", b"v").await.into(), ..Default::default() };
+    let source = kelson_server::bootstrap::restore::Source {
+        file: save(&scratch, "k", b"v").await.into(),
+        ..Default::default()
+    };
     let [first, second] = ["first", "second"].map(|name| {
         let config = kelson::Config { data_dir: Some(scratch.path(name).into()), ..kelson::Config::for_test() };
-        kelson::restore::restore(&config, &source).unwrap().revision
+        kelson_server::bootstrap::restore::restore(&config, &source).unwrap().revision
     });
     assert!(REVISION_BUMP < first && first < second, "{first}, {second}");
 }

@@ -9,11 +9,11 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 
-use kelson::internal::storage::etcd_snapshot::{Bucket, Meta, SnapshotWriter};
-use kelson::internal::storage::revision_key::RevisionKey;
-use kelson::proto::etcdserverpb as pb;
-use kelson::proto::leasepb::Lease;
-use kelson::proto::{Put, Record};
+use kelson_base::proto::etcdserverpb as pb;
+use kelson_base::proto::leasepb::Lease;
+use kelson_base::proto::{Put, Record};
+use kelson_store::storage::etcd_snapshot::{Bucket, Meta, SnapshotWriter};
+use kelson_store::storage::revision_key::RevisionKey;
 use test_support::authority::Authority;
 use test_support::command::{run, stdout_of};
 use test_support::etcd::etcd_dir;

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use kelson::internal::base::clock::Clock;
-use kelson::internal::storage::fs::RealDisk;
-use kelson::internal::storage::wal::{LogEntry, Wal, WalOptions};
+use kelson_base::clock::Clock;
+use kelson_store::storage::fs::RealDisk;
+use kelson_store::storage::wal::{LogEntry, Wal, WalOptions};
 use test_support::member::{Member, start_all};
 use tokio::sync::oneshot;
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use kelson::Config;
 use kelson::config::DiskReserve;
-use kelson::internal::backup::catalog::{BaseBackup, Catalog, RestorePoint, Timeline};
-use kelson::internal::backup::restore::restore_to;
-use kelson::internal::backup::store::DirectoryStore;
-use kelson::internal::backup::{self, timestamp};
+use kelson_server::backup::catalog::{BaseBackup, Catalog, RestorePoint, Timeline};
+use kelson_server::backup::restore::restore_to;
+use kelson_server::backup::store::DirectoryStore;
+use kelson_server::backup::{self, timestamp};
 use test_support::wait::until;
 
 use super::{Shell, compact, contents, expect, start_kelson_and_etcd, write};

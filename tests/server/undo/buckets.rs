@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use kelson::Config;
-use kelson::internal::backup::timestamp;
+use kelson_server::backup::timestamp;
 use test_support::bucket_server::{BucketServer, Quirks};
 use test_support::wait::until;
 

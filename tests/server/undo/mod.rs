@@ -13,8 +13,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::process::Command;
 
 use kelson::Config;
-use kelson::proto::etcdserverpb as pb;
 use kelson::testing::Cluster;
+use kelson_base::proto::etcdserverpb as pb;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use test_support::etcd::etcd_tool;

@@ -1,7 +1,7 @@
 //! Support for kelson's unit, integration, differential and fuzz tests. Start with [`member`].
 //!
-//! This crate does not depend on kelson. If it did, `cargo test --lib` would compile kelson twice
-//! after every edit. The clients that need kelson's types are in `tests/server/helpers`.
+//! This crate does not depend on kelson, so that the unit tests and the fault harness can use it.
+//! The clients that need kelson's types are in `tests/server/helpers`.
 
 pub mod authority;
 pub mod bucket_server;

@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use kelson::internal::api::grpc::authn::Credentials;
-use kelson::internal::api::grpc::kv::Kv;
-use kelson::internal::api::middleware::response_body::IntoBody;
-use kelson::proto::{Codec, etcdserverpb as pb};
+use kelson_base::proto::{Codec, etcdserverpb as pb};
+use kelson_server::api::grpc::authn::Credentials;
+use kelson_server::api::grpc::kv::Kv;
+use kelson_server::api::middleware::response_body::IntoBody;
 use prost::Message;
 use tonic::codec::Codec as _;
 use tonic::codegen::http::StatusCode;

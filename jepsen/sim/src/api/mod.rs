@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use jepsen::api::{Call, Checker, Driver, HORIZON, Record};
 use jepsen::check::finding::Finding;
-use kelson::internal::api::grpc::authn::Authenticator;
-use kelson::internal::api::grpc::{self, Limits};
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
+use kelson_server::api::grpc::authn::Authenticator;
+use kelson_server::api::grpc::{self, Limits};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 

@@ -6,8 +6,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kelson::config::Url;
-use kelson::internal::raft::transport::{Dial, DialFuture};
+use kelson_base::config::Url;
+use kelson_server::raft::transport::{Dial, DialFuture};
 use parking_lot::Mutex;
 
 use crate::network::{SimDial, slot_of};

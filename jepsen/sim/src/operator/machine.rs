@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jepsen::rng::Rng;
-use kelson::Config;
-use kelson::config::ClusterState;
-use kelson::internal::api::grpc::peer::PeerService;
-use kelson::internal::base::clock::Clock;
-use kelson::internal::raft::Node;
-use kelson::internal::raft::membership::Change;
-use kelson::internal::raft::transport::Dial;
-use kelson::internal::state::Command;
-use kelson::internal::storage::wal::WalOptions;
+use kelson_base::clock::Clock;
+use kelson_base::config::ClusterState;
+use kelson_base::config::Config;
+use kelson_server::api::grpc::peer::PeerService;
+use kelson_server::raft::Node;
+use kelson_server::raft::membership::Change;
+use kelson_server::raft::transport::Dial;
+use kelson_store::state::Command;
+use kelson_store::storage::wal::WalOptions;
 use parking_lot::Mutex;
 
 use super::oracle::{Oracle, put_request};

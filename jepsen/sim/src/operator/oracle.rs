@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kelson::internal::raft::Node;
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
+use kelson_server::raft::Node;
 
 use super::volumes::Quarantined;
 use crate::trace::Trace;

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use jepsen::rng::Rng;
-use kelson::config::ClusterState;
-use kelson::internal::base::clock::Clock;
-use kelson::internal::bootstrap::restore::restore_simulated;
-use kelson::internal::persist::applied_state::AppliedState;
-use kelson::internal::persist::raft_types::log_id;
-use kelson::internal::persist::snapshot::StateView;
-use kelson::internal::storage::etcd_snapshot::SnapshotReader;
-use kelson::internal::storage::fs::{Disk, SimDisk};
+use kelson_base::clock::Clock;
+use kelson_base::config::ClusterState;
+use kelson_server::bootstrap::restore::restore_simulated;
+use kelson_store::persist::applied_state::AppliedState;
+use kelson_store::persist::raft_types::log_id;
+use kelson_store::persist::snapshot::StateView;
+use kelson_store::storage::etcd_snapshot::SnapshotReader;
+use kelson_store::storage::fs::{Disk, SimDisk};
 use parking_lot::Mutex;
 
 use super::firewall::{FilteredDial, Rules};

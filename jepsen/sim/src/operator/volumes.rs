@@ -5,8 +5,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use kelson::internal::bootstrap::cluster_guards::stored_lineage;
-use kelson::internal::storage::fs::{Disk, File, FileStat, Kind, Lock, OpenMode, SimDisk};
+use kelson_server::bootstrap::cluster_guards::stored_lineage;
+use kelson_store::storage::fs::{Disk, File, FileStat, Kind, Lock, OpenMode, SimDisk};
 use parking_lot::Mutex;
 
 use crate::startup::DATA_DIR;

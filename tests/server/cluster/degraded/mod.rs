@@ -6,8 +6,8 @@ mod links;
 mod silent_member;
 
 use kelson::Config;
-use kelson::proto::etcdserverpb as pb;
-use kelson::proto::etcdserverpb::kv_client::KvClient;
+use kelson_base::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb::kv_client::KvClient;
 use test_support::member::Member;
 use test_support::wait::until;
 

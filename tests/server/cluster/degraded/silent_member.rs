@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
 use rustix::process::Signal;
 use test_support::member::{Member, initial_cluster};
 use test_support::wait::until;

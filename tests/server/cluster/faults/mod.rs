@@ -10,9 +10,9 @@ mod snapshots;
 
 use std::time::Duration;
 
-use kelson::internal::base::tunable::test_size;
-use kelson::proto::etcdserverpb as pb;
 use kelson::testing::Cluster;
+use kelson_base::proto::etcdserverpb as pb;
+use kelson_base::tunable::test_size;
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use http::{Response, StatusCode};
-use kelson::internal::state::Command;
-use kelson::proto::peer;
 use kelson::testing::State;
+use kelson_base::proto::peer;
+use kelson_store::state::Command;
 use peer::peer_client::PeerClient;
 use prost::Message;
 use socket2::{Domain, Socket, Type};
@@ -44,10 +44,10 @@ impl SpoofedPeer {
 
 fn endless_lease_grant() -> bytes::Bytes {
     let mut payload = bytes::BytesMut::new();
-    kelson::internal::persist::raft_types::Proposal::begin(77, &mut payload);
+    kelson_store::persist::raft_types::Proposal::begin(77, &mut payload);
     Command::begin_batch(&mut payload);
     Command::LeaseGrant(pb::LeaseGrantRequest { id: 9, ttl: i64::MAX }).encode(&mut payload);
-    kelson::internal::persist::raft_types::Proposal::finish(payload, 1).bytes().clone()
+    kelson_store::persist::raft_types::Proposal::finish(payload, 1).bytes().clone()
 }
 
 /// If accepted, these requests would depose the leader, inject entries into a follower, raise the
@@ -158,7 +158,7 @@ async fn unauthenticated_messages_are_not_decoded() {
         // error.
         let nonsense = tonic::Request::new(peer::HashKvRequest { envelope, revision: 1 });
         let path = format!("/kelson_peer.Peer/{method}").parse().expect("a path");
-        let codec = kelson::proto::Codec::<peer::HashKvRequest, peer::ProposeResponse>::default();
+        let codec = kelson_base::proto::Codec::<peer::HashKvRequest, peer::ProposeResponse>::default();
         let refusal = client.unary(nonsense, path, codec).await.expect_err("it is no member");
         assert_eq!(refusal.code(), Code::Unauthenticated, "{method}: {refusal}");
     }

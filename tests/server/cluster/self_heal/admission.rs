@@ -1,6 +1,6 @@
 //! The cluster that a member joins, and the members that a cluster admits.
 
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
 use test_support::member::{initial_cluster, start_all};
 use test_support::port::free_url;
 use test_support::wait::until;

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 
-use kelson::proto::etcdserverpb as pb;
-use kelson::proto::etcdserverpb::auth_client::AuthClient;
+use kelson_base::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb::auth_client::AuthClient;
 use test_support::authority::Authority;
 use test_support::member::{Member, initial_cluster, start_all};
 use test_support::wait::until;

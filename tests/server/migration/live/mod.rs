@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
-use kelson::proto::etcdserverpb as pb;
+use kelson_base::proto::etcdserverpb as pb;
 use test_support::command::{spawn, stdout_of};
 use test_support::etcd::etcd_dir;
 use test_support::member::Member;

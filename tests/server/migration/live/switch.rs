@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use futures_util::{StreamExt, stream};
-use kelson::internal::state::freeze;
-use kelson::proto::v3lockpb::lock_client::LockClient;
-use kelson::proto::v3lockpb::{LockRequest, UnlockRequest};
+use kelson_base::proto::v3lockpb::lock_client::LockClient;
+use kelson_base::proto::v3lockpb::{LockRequest, UnlockRequest};
+use kelson_store::state::freeze;
 use pb::auth_client::AuthClient;
 use pb::watch_client::WatchClient;
 use serde_json::json;

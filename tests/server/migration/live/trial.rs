@@ -1,8 +1,8 @@
 //! A trial keeps its target equal to the source, and never claims more than it has checked.
 
 use futures_util::future::join_all;
-use kelson::internal::api::grpc::authn::REPLICA;
-use kelson::internal::storage::etcd_snapshot::SnapshotReader;
+use kelson_server::api::grpc::authn::REPLICA;
+use kelson_store::storage::etcd_snapshot::SnapshotReader;
 use test_support::member::start_all;
 
 use super::*;

@@ -11,9 +11,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use kelson::internal::storage::etcd_wal;
-use kelson::internal::storage::fs::RealDisk;
 use kelson::{Config, Server};
+use kelson_store::storage::etcd_wal;
+use kelson_store::storage::fs::RealDisk;
 use test_support::command::stdout_of;
 use test_support::etcd::etcd_dir;
 use test_support::member::Member;

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use kelson::Server;
-use kelson::internal::bootstrap::etcd_import;
-use kelson::internal::storage::data_dir::DataDir;
-use kelson::internal::storage::fs::{Disk, RealDisk};
+use kelson_server::bootstrap::etcd_import;
+use kelson_store::storage::data_dir::DataDir;
+use kelson_store::storage::fs::{Disk, RealDisk};
 use test_support::member::{Member, initial_cluster};
 use test_support::wait::until;
 

@@ -1,8 +1,8 @@
 //! Locks, elections and watches that outlast their token or their user's password.
 
-use kelson::proto::v3electionpb::election_client::ElectionClient;
-use kelson::proto::v3electionpb::{CampaignRequest, LeaderRequest};
 use kelson::testing::Cluster;
+use kelson_base::proto::v3electionpb::election_client::ElectionClient;
+use kelson_base::proto::v3electionpb::{CampaignRequest, LeaderRequest};
 use pb::lease_client::LeaseClient;
 use pb::watch_client::WatchClient;
 use test_support::route::Route;

@@ -4,9 +4,9 @@ mod long_calls;
 
 use kelson::Config;
 use kelson::config::{AuthToken, JwtOptions};
-use kelson::proto::v3lockpb::LockRequest;
-use kelson::proto::v3lockpb::lock_client::LockClient;
-use kelson::proto::{authpb, etcdserverpb as pb};
+use kelson_base::proto::v3lockpb::LockRequest;
+use kelson_base::proto::v3lockpb::lock_client::LockClient;
+use kelson_base::proto::{authpb, etcdserverpb as pb};
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
 use pb::watch_request::RequestUnion;

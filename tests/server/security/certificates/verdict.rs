@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use kelson::Config;
 use kelson::config::{TlsConfig, Url};
-use kelson::internal::base::clock::Clock;
-use kelson::internal::tls::{HandshakeInfo, Transports};
+use kelson_base::clock::Clock;
+use kelson_server::tls::{HandshakeInfo, Transports};
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -106,7 +106,7 @@ pub async fn of_kelson(chains: &[Chain]) -> Vec<(String, Vec<String>)> {
     let mut verdicts = Vec::new();
     for chain in chains {
         std::fs::write(&member.ca, &chain.ca_file).unwrap();
-        let dialer = match kelson::internal::tls::Dialer::for_cluster(&config, "--") {
+        let dialer = match kelson_server::tls::Dialer::for_cluster(&config, "--") {
             Ok(dialer) => dialer,
             Err(error) => {
                 verdicts.push((INVALID_CA_FILE.into(), vec![error.to_string()]));

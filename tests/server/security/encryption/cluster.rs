@@ -33,7 +33,7 @@ async fn new_member_without_a_key_gets_no_data() {
     a.ready().await;
     write(&a, 0..20).await;
     let request =
-        kelson::proto::etcdserverpb::MemberAddRequest { peer_ur_ls: vec![b.peer_url.clone()], is_learner: true };
+        kelson_base::proto::etcdserverpb::MemberAddRequest { peer_ur_ls: vec![b.peer_url.clone()], is_learner: true };
     a.client().cluster().member_add(request).await.unwrap();
     b.start(&initial_cluster([&a, &b]), "existing");
     assert_refused(&mut b).await;

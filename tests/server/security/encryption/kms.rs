@@ -1,6 +1,6 @@
 //! Validation of a KMS plugin's responses. The plugin listens on an abstract socket.
 
-use kelson::internal::storage::encryption::key_provider::KeyProviders;
+use kelson_store::storage::encryption::key_provider::KeyProviders;
 
 use super::*;
 

@@ -18,8 +18,8 @@ use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::service::TowerToHyperService;
 use kelson::config::Encryption;
-use kelson::proto::kms::key_management_service_server::{KeyManagementService, KeyManagementServiceServer};
-use kelson::proto::kms::{
+use kelson_base::proto::kms::key_management_service_server::{KeyManagementService, KeyManagementServiceServer};
+use kelson_base::proto::kms::{
     DecryptRequest, DecryptResponse, EncryptRequest, EncryptResponse, StatusRequest, StatusResponse,
 };
 use test_support::member::{Member, initial_cluster, start_all};
@@ -600,7 +600,7 @@ async fn new_leader_continues_timeline_encrypted_with_another_key() {
     drop(members);
 
     let from = backups.to_str().unwrap();
-    let (_, catalog) = kelson::internal::backup::open(from, &Encryption::default()).unwrap();
+    let (_, catalog) = kelson_server::backup::open(from, &Encryption::default()).unwrap();
     assert_eq!(catalog.timelines.len(), 1, "{catalog:#?}");
     let all = KeyFile::new(directory.path(), &KEYS).flag();
     let (is_whole, printed) = run(&["backup", "verify", "--from", from, &all]);

@@ -1,0 +1,507 @@
+//! A standby data directory that replicates a live source cluster: first a snapshot, then every
+//! later revision. `kelson migrate` drives it and handles the network side. A member can start on
+//! the directory only after [`Standby::finish`].
+//!
+//! Revisions are never set explicitly. Applying the same changes in the same order yields the same
+//! revisions and versions, and each revision is checked against the source. The directory holds an
+//! ordinary snapshot and WAL, so after a crash replication resumes at the end of the WAL.
+
+mod member_flags;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use pb::request_op::Request;
+
+pub use self::member_flags::GivenFlags;
+use kelson_base::config::{Config, Url};
+use kelson_base::proto::{Record, etcdserverpb as pb, mvccpb};
+use kelson_store::persist::applied_state::AppliedState;
+use kelson_store::persist::flush::spill;
+use kelson_store::persist::raft_types::{Entry, Payload, Proposal, log_id};
+use kelson_store::persist::replay;
+use kelson_store::persist::snapshot::{Snapshots, StateView};
+use kelson_store::state::auth::Caller;
+use kelson_store::state::{Command, Meta, ResponseMode, Store};
+use kelson_store::storage::data_dir::{self, DataDir};
+use kelson_store::storage::fs::{self, Disk, OpenMode, RealDisk, encrypted};
+use kelson_store::storage::wal::Wal;
+
+use self::member_flags::MemberFlags;
+use crate::bootstrap::recover::{self, MemberStorage};
+use crate::bootstrap::restore::{self, LogSuffix, Source};
+use crate::bootstrap::{Error, identity};
+use crate::raft::log_store;
+
+/// Stores the ID of the source cluster.
+const SOURCE_FILE: &str = "follows";
+/// Stores replication progress in Prometheus text format. It also shows how much data is missing if
+/// the source is lost.
+const PROGRESS_FILE: &str = "standby.prom";
+const REVISION_METRIC: &str = "kelson_standby_revision";
+const SOURCE_REVISION_METRIC: &str = "kelson_standby_source_revision";
+const LAST_CONTACT_METRIC: &str = "kelson_standby_heard_timestamp_seconds";
+/// A snapshot is taken when the WAL exceeds both this size and the size of the state.
+const WAL_BYTES_MAX: u64 = 256 << 20;
+/// A log entry is closed after the revision that brings it to this size. A joining member receives
+/// each entry in one size-limited message, and an unsynced watch delivers a thousand revisions at
+/// once.
+const ENTRY_TARGET_BYTES: usize = 4 << 20;
+/// Keys visited per lock acquisition during compaction.
+const COMPACTION_BATCH_KEYS: usize = 10_000;
+
+/// The last known position of the source cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SourceProgress {
+    /// The source's latest revision.
+    pub revision: i64,
+    /// The time of that report, in seconds since the Unix epoch.
+    pub unix_seconds: u64,
+}
+
+/// A standby data directory, locked until this value is dropped.
+pub struct Standby {
+    config: Config,
+    dir: DataDir,
+    /// `None` before the first snapshot.
+    state: Option<State>,
+}
+
+struct State {
+    source: u64,
+    store: Arc<Store>,
+    applied_state: AppliedState,
+    wal: Arc<Wal>,
+    snapshots: Snapshots,
+    /// Commands that are applied but not yet in the WAL.
+    pending: Option<BytesMut>,
+}
+
+impl Standby {
+    /// Opens or creates the standby directory of the member that `config` describes. If a `given`
+    /// flag differs from the recorded one, the whole state is rewritten. Blocks.
+    ///
+    /// # Errors
+    /// Fails if the directory holds other data ([`restore::Error::NotEmpty`]) or a file cannot be
+    /// read.
+    pub fn open(config: &Config, given: GivenFlags) -> Result<Self, Error> {
+        let Some(data_dir) = &config.data_dir else {
+            return Err(recovery_error("no directory to migrate into; set --data-dir"));
+        };
+        let disk: Arc<dyn Disk> = Arc::new(RealDisk);
+        // A standby records its source before its IDs. IDs without a source belong to other data, such as
+        // a member that was copied over an interrupted restore.
+        let is_foreign = data_dir::has_identity(&*disk, data_dir)? && !disk.exists(&data_dir.join(SOURCE_FILE))?;
+        let dir = if !is_foreign && data_dir::is_restoring(&*disk, data_dir)? {
+            DataDir::open_for_restore(disk, data_dir, config.wal_dir.as_deref())?
+        } else {
+            restore::ensure_vacant(&*disk, "--data-dir", data_dir).map_err(recovery_error)?;
+            if let Some(wal_dir) = &config.wal_dir {
+                restore::ensure_vacant(&*disk, "--wal-dir", wal_dir).map_err(recovery_error)?;
+            }
+            data_dir::RestoreClaim::begin(disk, data_dir)?.open(config.wal_dir.as_deref())?
+        };
+        let mut dir = dir.unlock(&config.encryption)?;
+        let state = if dir.is_new() { None } else { Some(State::open(config, &mut dir)?) };
+        let recorded = MemberFlags::load_or_record(&dir, config, state.as_ref().map(|state| &state.applied_state))?;
+        let mut standby = Self { config: recorded.complete(config, given)?, dir, state };
+        standby.apply_flags(&recorded, given)?;
+        // Resume an interrupted snapshot installation from the local file, because the source may
+        // be gone.
+        if standby.state.is_none()
+            && standby.dir.disk().exists(&standby.snapshot_path())?
+            && let Some(source) = read_source_id(&standby.dir)?
+        {
+            standby.install_snapshot(source)?;
+        }
+        Ok(standby)
+    }
+
+    /// Gives the directory the member of `self.config`, in place of the `recorded` one.
+    fn apply_flags(&mut self, recorded: &MemberFlags, given: GivenFlags) -> Result<(), Error> {
+        let flags = MemberFlags::of(&self.config);
+        if self.state.is_none() {
+            return flags.save(&self.dir);
+        }
+        // The token of an earlier release's directory is unknown, but its member ID depends on it.
+        let has_other_id = identity::load_ids(&self.dir)?.is_some_and(|(id, _)| id != self.config.member_id());
+        if flags != *recorded || given.token && has_other_id { self.rewrite(0, |_| ()) } else { Ok(()) }
+    }
+
+    /// Returns the peer URLs of the future member.
+    pub fn peer_urls(&self) -> &[Url] {
+        &self.config.initial_advertise_peer_urls
+    }
+
+    /// Returns the path at which [`Standby::install_snapshot`] expects the snapshot.
+    pub fn snapshot_path(&self) -> PathBuf {
+        self.dir.root().join("image.db")
+    }
+
+    /// Returns the disk for writing the snapshot. It encrypts if the directory is encrypted.
+    pub fn snapshot_disk(&self) -> Arc<dyn Disk> {
+        encrypted::wrap(self.dir.disk().clone(), self.dir.cipher())
+    }
+
+    /// Returns true if the data that is written to the directory is encrypted.
+    pub fn is_encrypted(&self) -> bool {
+        self.dir.cipher().is_some_and(|cipher| cipher.current().is_some())
+    }
+
+    /// Replaces all data with the snapshot of cluster `source`, then deletes the snapshot file.
+    /// Blocks.
+    ///
+    /// # Errors
+    /// Fails if the file is invalid, or on an I/O error.
+    pub fn install_snapshot(&mut self, source: u64) -> Result<(), Error> {
+        self.install(source, 0)
+    }
+
+    /// Advances the revision by `count` and marks it compacted. A client that has seen revisions
+    /// which the standby never received then gets an error when it resumes a watch. Blocks.
+    ///
+    /// # Errors
+    /// Fails if no snapshot was installed, or on an I/O error.
+    pub fn bump_revision(&mut self, count: u64) -> Result<(), Error> {
+        self.rewrite(count, |_| ())
+    }
+
+    /// Rewrites the whole state, for a change that no command can make.
+    fn rewrite(&mut self, bump_revision: u64, edit: impl FnOnce(&mut Meta)) -> Result<(), Error> {
+        self.commit()?;
+        let state = self.state.as_ref().ok_or_else(|| recovery_error("there is no snapshot yet"))?;
+        let source = state.source;
+        let mut meta = state.store.meta();
+        edit(&mut meta);
+        let snapshot = StateView { applied_state: state.applied_state.clone(), meta, view: state.store.view() };
+        snapshot.write(&self.snapshot_disk(), &self.snapshot_path()).map_err(recovery_error)?;
+        drop(snapshot);
+        self.install(source, bump_revision)
+    }
+
+    fn install(&mut self, source: u64, bump_revision: u64) -> Result<(), Error> {
+        // Stop the WAL thread before its files are deleted.
+        self.state = None;
+        let path = self.snapshot_path();
+        let from = Source { file: path.clone(), bump_revision: Some(bump_revision), ..Source::default() };
+        let (store, applied, _) = restore::read_file(&self.config, &from).map_err(recovery_error)?;
+        fs::replace(&**self.dir.disk(), &self.dir.root().join(SOURCE_FILE), format!("{source:x}\n").as_bytes())?;
+        self.dir.clear()?;
+        // Only now, so that the file never contradicts an installed state.
+        MemberFlags::of(&self.config).save(&self.dir)?;
+        for active in store.alarms() {
+            // The alarms concern the source's members and would reject the replicated writes.
+            let action = pb::alarm_request::AlarmAction::Deactivate.into();
+            let deactivate = pb::AlarmRequest { action, member_id: active.member_id, alarm: active.alarm };
+            store.apply_with_mode(&Command::Alarm(deactivate), ResponseMode::StatusOnly);
+        }
+        let membership = restore::membership(&self.config, applied).map_err(recovery_error)?;
+        let applied_state = AppliedState { log_id: Some(applied), membership, ..AppliedState::default() };
+        let state = StateView { applied_state, meta: store.meta(), view: store.view() };
+        drop(store);
+        let (member_id, disk) = (self.config.member_id(), self.dir.disk().clone());
+        identity::save_ids(&self.dir, member_id, self.config.cluster_id())?;
+        let suffix = LogSuffix { term: applied.leader_id.term, entries: Vec::new() };
+        restore::write_wal_and_snapshot(&mut self.dir, &self.config, member_id, &state, suffix)
+            .map_err(recovery_error)?;
+        self.dir.commit()?;
+        disk.remove(&path)?;
+        drop(state);
+        self.state = Some(State::open(&self.config, &mut self.dir)?);
+        Ok(())
+    }
+
+    /// Returns the replicated state, or `None` before the first snapshot.
+    pub fn state(&self) -> Option<&Store> {
+        self.state.as_ref().map(|state| &*state.store)
+    }
+
+    /// Returns the ID of the source cluster.
+    pub fn source(&self) -> Option<u64> {
+        self.state.as_ref().map(|state| state.source)
+    }
+
+    /// Records the source's progress, for monitoring and in case the source is lost. The file is
+    /// replaced atomically, but may be stale after a power cut.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn save_progress(&self, progress: SourceProgress) -> io::Result<()> {
+        let local_revision = self.state().map_or(0, Store::revision);
+        let text = format!(
+            "{REVISION_METRIC} {local_revision}\n{SOURCE_REVISION_METRIC} {}\n{LAST_CONTACT_METRIC} {}\n",
+            progress.revision, progress.unix_seconds
+        );
+        let (disk, path) = (self.dir.disk(), self.progress_path());
+        let temp_path = path.with_extension("new");
+        let file = disk.open(&temp_path, OpenMode::Create)?;
+        file.write_at(0, text.as_bytes())?;
+        // Without the sync, a power cut could leave an empty file under the final name.
+        file.sync_data()?;
+        disk.rename(&temp_path, &path)
+    }
+
+    /// Returns the most recently saved progress.
+    pub fn load_progress(&self) -> Option<SourceProgress> {
+        let bytes = fs::read(&**self.dir.disk(), &self.progress_path()).ok()?;
+        let text = std::str::from_utf8(&bytes).ok()?;
+        let value = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        Some(SourceProgress {
+            revision: value(SOURCE_REVISION_METRIC)?.parse().ok()?,
+            unix_seconds: value(LAST_CONTACT_METRIC)?.parse().ok()?,
+        })
+    }
+
+    /// Returns the path that [`Standby::save_progress`] writes.
+    fn progress_path(&self) -> PathBuf {
+        self.dir.root().join(PROGRESS_FILE)
+    }
+
+    /// Returns the leases that must be granted before `events` are passed to
+    /// [`Standby::apply_events`].
+    pub fn missing_leases(&self, events: &[mvccpb::Event]) -> BTreeSet<i64> {
+        let leases = events.iter().filter_map(|event| event.kv.as_ref()).map(Record::lease);
+        leases.filter(|&id| id != 0 && self.state().is_some_and(|store| store.lease_ttl(id).is_none())).collect()
+    }
+
+    /// Applies `events`, which must be complete revisions in order. They are durable after
+    /// [`Standby::commit`].
+    ///
+    /// # Errors
+    /// Fails if a revision is missing or differs from the source. The standby data is then
+    /// unusable.
+    pub fn apply_events(&mut self, events: Vec<mvccpb::Event>) -> Result<(), Error> {
+        let mut events = events.into_iter().peekable();
+        while let Some(revision) = events.peek().map(revision_of) {
+            let mut ops = Vec::new();
+            while let Some(event) = events.next_if(|event| revision_of(event) == revision) {
+                ops.push(pb::RequestOp { request: Some(request_for(&event)) });
+            }
+            let local_revision = self.apply(Command::Txn(pb::TxnRequest { success: ops, ..Default::default() }))?;
+            if local_revision != revision {
+                return Err(recovery_error(format!(
+                    "source revision {revision} was applied as revision {local_revision}"
+                )));
+            }
+            let pending = self.state.as_ref().and_then(|state| state.pending.as_ref());
+            if pending.is_some_and(|pending| pending.len() >= ENTRY_TARGET_BYTES) {
+                self.commit()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Grants a lease.
+    ///
+    /// # Errors
+    /// See [`Standby::apply_events`].
+    pub fn grant(&mut self, id: i64, ttl: i64) -> Result<(), Error> {
+        self.apply(Command::LeaseGrant(pb::LeaseGrantRequest { id, ttl })).map(|_| ())
+    }
+
+    /// Grants missing leases and matches all TTLs to the source. `ttls` maps lease IDs to TTLs.
+    /// Blocks.
+    ///
+    /// A lease that the source revoked and granted again may have a new TTL. Revoking it here would
+    /// delete its keys, so in that case the whole state is rewritten.
+    ///
+    /// # Errors
+    /// See [`Standby::apply_events`].
+    pub fn sync_lease_ttls(&mut self, ttls: &BTreeMap<i64, i64>) -> Result<(), Error> {
+        let mut changed_ttls = BTreeMap::new();
+        for (&id, &ttl) in ttls {
+            match self.state().and_then(|store| store.lease_ttl(id)) {
+                None => self.grant(id, ttl)?,
+                Some(local_ttl) if local_ttl == ttl => {}
+                Some(_) => {
+                    changed_ttls.insert(id, ttl);
+                }
+            }
+        }
+        if changed_ttls.is_empty() {
+            return Ok(());
+        }
+        self.rewrite(0, |meta| {
+            for lease in &mut meta.leases {
+                if let Some(&ttl) = changed_ttls.get(&lease.id) {
+                    lease.ttl = ttl;
+                    lease.remaining_ttl = 0;
+                }
+            }
+        })
+    }
+
+    /// Revokes every lease that has no keys and is not in `live_ids`. A lease with keys stays until
+    /// a replicated revision deletes them.
+    ///
+    /// # Errors
+    /// See [`Standby::apply_events`].
+    pub fn retain_leases(&mut self, live_ids: &BTreeSet<i64>) -> Result<(), Error> {
+        let Some(store) = self.state() else { return Ok(()) };
+        let is_obsolete = |id: &i64| !live_ids.contains(id) && store.lease_key_count(*id) == 0;
+        let obsolete: Vec<i64> = store.leases().into_iter().map(|(id, _)| id).filter(is_obsolete).collect();
+        obsolete
+            .into_iter()
+            .try_for_each(|id| self.apply(Command::LeaseRevoke(pb::LeaseRevokeRequest { id })).map(|_| ()))
+    }
+
+    /// Durably discards the history before `revision`, unless that has been done.
+    ///
+    /// # Errors
+    /// See [`Standby::apply_events`].
+    pub fn compact(&mut self, revision: i64) -> Result<(), Error> {
+        if self.state().is_some_and(|store| store.compact_revision() < revision) {
+            self.apply(Command::Compact(pb::CompactionRequest { revision, physical: false }))?;
+        }
+        let store = self.state().ok_or_else(|| recovery_error("there is no snapshot yet"))?;
+        while !store.compact_slice(store.revision(), COMPACTION_BATCH_KEYS).done {}
+        self.commit()
+    }
+
+    fn apply(&mut self, command: Command) -> Result<i64, Error> {
+        let state = self.state.as_mut().ok_or_else(|| recovery_error("there is no snapshot yet"))?;
+        // The source has already authorized the change.
+        let command = Command::WithCaller(Box::new((Caller::Cluster, command)));
+        let (applied, _) = state.store.apply_with_mode(&command, ResponseMode::StatusOnly);
+        applied.response.map_err(|error| {
+            recovery_error(format!("cannot apply the source's change after revision {}: {error}", applied.revision))
+        })?;
+        let pending = state.pending.get_or_insert_with(|| {
+            let mut pending = BytesMut::new();
+            Proposal::begin(state.source, &mut pending);
+            Command::begin_batch(&mut pending);
+            pending
+        });
+        command.encode(pending);
+        Ok(applied.revision)
+    }
+
+    /// Durably appends the pending commands to the WAL.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn commit(&mut self) -> Result<(), Error> {
+        let member_id = self.config.member_id();
+        let Some(state) = &mut self.state else { return Ok(()) };
+        let Some(pending) = state.pending.take() else { return Ok(()) };
+        let last = state.applied_state.log_id.ok_or_else(|| recovery_error("the snapshot has no applied entry"))?;
+        let index = last.index + 1;
+        let entry = Entry {
+            log_id: log_id(last.leader_id.term, index),
+            payload: Payload::Normal(Proposal::finish(pending, index)),
+        };
+        state.applied_state.advance(&entry);
+        log_store::append(&state.wal, vec![entry])?;
+        state.maybe_compact_wal(member_id)
+    }
+
+    /// Commits, marks the directory as ready for a member and returns the latest revision. Blocks.
+    ///
+    /// # Errors
+    /// Fails if no snapshot was installed, or on an I/O error.
+    pub fn finish(mut self) -> Result<i64, Error> {
+        self.commit()?;
+        let revision = self.state.take().ok_or_else(|| recovery_error("there is no snapshot yet"))?.store.revision();
+        self.dir.finish_restore()?;
+        // A member does not need these files. A snapshot remains only after an interruption.
+        let [source_path, flags_path] = [SOURCE_FILE, member_flags::FILE].map(|name| self.dir.root().join(name));
+        let partial_path = self.snapshot_path().with_added_extension("tmp");
+        for leftover in [source_path, flags_path, self.progress_path(), self.snapshot_path(), partial_path] {
+            if self.dir.disk().exists(&leftover)? {
+                self.dir.disk().remove(&leftover)?;
+            }
+        }
+        Ok(revision)
+    }
+}
+
+impl State {
+    /// Flushes the state, and purges the WAL once it has grown large.
+    fn maybe_compact_wal(&mut self, member_id: u64) -> Result<(), Error> {
+        spill(&self.store, self.snapshots.dir())?;
+        if let Some(last) = self.applied_state.log_id.filter(|_| self.wal.sizes().entry_bytes > WAL_BYTES_MAX) {
+            self.snapshots.save(&self.store, self.applied_state.clone())?;
+            log_store::start_log_after(&self.wal, member_id, last, last.leader_id.term)?;
+        }
+        Ok(())
+    }
+
+    fn open(config: &Config, dir: &mut DataDir) -> Result<Self, Error> {
+        // Without a source file, this is an ordinary restore that was interrupted at its last step.
+        let source = read_source_id(dir)?.ok_or_else(|| data_dir::Error::Restoring(dir.root().to_owned()))?;
+        let MemberStorage { wal, store, mut applied_state, snapshots, .. } = recover::open_for_tool(config, dir)?;
+        // Fail on a full disk instead of waiting. The caller reports the error, and the next run
+        // resumes.
+        wal.stop_waiting_for_space();
+
+        replay::wal(&wal, &store, &mut applied_state, snapshots.dir())?;
+        Ok(Self { source, store, applied_state, wal, snapshots, pending: None })
+    }
+}
+
+/// Reads the ID of the cluster whose data the directory holds or is about to hold.
+fn read_source_id(dir: &DataDir) -> Result<Option<u64>, Error> {
+    let path = dir.root().join(SOURCE_FILE);
+    if !dir.disk().exists(&path)? {
+        return Ok(None);
+    }
+    let text = fs::read(&**dir.disk(), &path)?;
+    let source = std::str::from_utf8(&text).ok().and_then(|text| u64::from_str_radix(text.trim(), 16).ok());
+    source.map(Some).ok_or_else(|| recovery_error(format!("{} does not contain a cluster ID", path.display())))
+}
+
+fn recovery_error(reason: impl std::fmt::Display) -> Error {
+    Error::Recovery(reason.to_string())
+}
+
+fn revision_of(event: &mvccpb::Event) -> i64 {
+    event.kv.as_ref().map_or(0, Record::mod_revision)
+}
+
+/// Returns the request that reproduces `event`.
+fn request_for(event: &mvccpb::Event) -> Request {
+    let Some(record) = &event.kv else { return Request::RequestDeleteRange(pb::DeleteRangeRequest::default()) };
+    let key = record.key().to_vec().into();
+    match event.r#type() {
+        mvccpb::event::EventType::Put => Request::RequestPut(pb::PutRequest {
+            key,
+            value: record.value().to_vec().into(),
+            lease: record.lease(),
+            ..Default::default()
+        }),
+        mvccpb::event::EventType::Delete => {
+            Request::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() })
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kelson_base::proto::Put;
+
+    /// An oversized entry would keep members from joining until the next snapshot.
+    #[test]
+    fn large_event_batch_is_split_into_entries() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = Config { data_dir: Some(dir.path().join("m")), ..Config::default() };
+        let mut standby = Standby::open(&config, GivenFlags::default()).unwrap();
+        let applied_state = AppliedState { log_id: Some(log_id(1, 7)), ..AppliedState::default() };
+        let store = Store::new();
+        let state = StateView { applied_state, meta: store.meta(), view: store.view() };
+        state.write(&standby.snapshot_disk(), &standby.snapshot_path()).unwrap();
+        standby.install_snapshot(9).unwrap();
+        let value = vec![0_u8; 1 << 20];
+        let put = |mod_revision| {
+            let record = Record::put(Put { key: b"k", value: &value, mod_revision, ..Put::default() });
+            mvccpb::Event { kv: Some(record), ..Default::default() }
+        };
+        standby.apply_events((2..12).map(put).collect()).unwrap();
+        standby.commit().unwrap();
+        let last = standby.state.as_ref().and_then(|state| state.applied_state.log_id).unwrap();
+        assert_eq!((standby.state().unwrap().revision(), last.index), (11, 10));
+    }
+}

@@ -1,0 +1,22 @@
+//! One member's data, with no network and no consensus: the files on disk, the state machine, the
+//! flusher between them, and watches.
+//!
+//! This crate is a part of `kelson`, and its API changes without notice.
+
+#![deny(unsafe_code)]
+
+cfg_if::cfg_if! {
+    if #[cfg(feature = "mutants")] {
+        // The same modules, from a copy that build.rs has patched.
+        include!(concat!(env!("OUT_DIR"), "/patched/src/crate/modules.rs"));
+    } else {
+        pub mod persist;
+        pub mod state;
+        pub mod storage;
+        pub mod test_util;
+        pub mod watch;
+    }
+}
+
+#[cfg(test)]
+mod tests;

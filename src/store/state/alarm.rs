@@ -1,0 +1,50 @@
+//! The replicated set of active alarms, like etcd's `v3alarm` package. `apply` consults it to
+//! reject commands.
+
+use std::collections::BTreeSet;
+
+use kelson_base::proto::etcdserverpb as pb;
+use pb::AlarmType;
+use pb::alarm_request::AlarmAction;
+
+/// Active alarms, ordered by type and then by member ID.
+#[derive(Clone, Debug, Default)]
+pub struct Alarms {
+    raised: BTreeSet<(i32, u64)>,
+}
+
+impl Alarms {
+    /// Restores the alarms stored in [`super::Meta`].
+    pub fn new(alarms: &[pb::AlarmMember]) -> Self {
+        Self { raised: alarms.iter().map(|alarm| (alarm.alarm, alarm.member_id)).collect() }
+    }
+
+    /// Activates, deactivates or lists alarms as etcd does, and returns the matching or affected
+    /// ones. An unknown action, which `api::grpc` rejects earlier, does nothing.
+    pub fn apply(&mut self, request: &pb::AlarmRequest) -> Vec<pb::AlarmMember> {
+        let alarm = (request.alarm, request.member_id);
+        let affected = vec![pb::AlarmMember { member_id: request.member_id, alarm: request.alarm }];
+        match AlarmAction::try_from(request.action) {
+            Ok(AlarmAction::Get) => {
+                let matches_any_type = request.alarm == AlarmType::None as i32;
+                self.list().into_iter().filter(|raised| matches_any_type || raised.alarm == request.alarm).collect()
+            }
+            Ok(AlarmAction::Activate) if request.alarm != AlarmType::None as i32 => {
+                self.raised.insert(alarm);
+                affected
+            }
+            Ok(AlarmAction::Deactivate) if self.raised.remove(&alarm) => affected,
+            Ok(AlarmAction::Activate | AlarmAction::Deactivate) | Err(_) => Vec::new(),
+        }
+    }
+
+    /// Returns all active alarms.
+    pub fn list(&self) -> Vec<pb::AlarmMember> {
+        self.raised.iter().map(|&(alarm, member_id)| pb::AlarmMember { member_id, alarm }).collect()
+    }
+
+    /// Returns true if any member has raised `alarm`.
+    pub fn is_raised(&self, alarm: AlarmType) -> bool {
+        self.raised.range((alarm as i32, 0)..=(alarm as i32, u64::MAX)).next().is_some()
+    }
+}

@@ -1,0 +1,158 @@
+//! Reads the event history since the compacted revision, for unsynced watchers. Recent batches are
+//! on the heap. Older ones are rebuilt from the data files and the index.
+
+use std::io;
+use std::sync::Arc;
+
+use kelson_base::proto::{Record, Revision, Version};
+
+use super::records::batch_bytes;
+use super::view::View;
+use crate::state::{Change, ChangeKind, EventBatch, SharedBatch};
+
+/// Bounds one read of the history. A read returns at least one batch if any is in range.
+#[derive(Clone, Copy, Debug)]
+pub struct ReadLimits {
+    /// The highest revision to return.
+    pub up_to: i64,
+    /// The most batches to return.
+    pub revisions_max: usize,
+    /// A soft limit on the total record size.
+    pub bytes_max: usize,
+    /// The most memory for one batch. A larger revision is returned alone, as a
+    /// [placeholder](EventBatch::placeholder).
+    pub batch_bytes_max: usize,
+}
+
+impl ReadLimits {
+    fn are_reached(&self, revisions: usize, bytes: usize) -> bool {
+        revisions > 0 && (revisions >= self.revisions_max || bytes >= self.bytes_max)
+    }
+}
+
+/// Returns the batches newer than `after`, oldest first. They list all their changes. Those that
+/// must be rebuilt have previous records only if `needs_previous` is set. Blocks unless the first
+/// batch is on the heap.
+///
+/// # Errors
+/// Fails if a file is unreadable.
+pub fn read(view: &View, after: i64, limits: ReadLimits, needs_previous: bool) -> io::Result<Vec<SharedBatch>> {
+    let up_to = limits.up_to.min(view.revision);
+    let first_on_heap = view.records.first_heap_revision();
+    let mut reader = HistoryReader { view, limits, needs_previous, batches: Vec::new(), bytes: 0 };
+    if reader.read_files(after, up_to.min(first_on_heap - 1))? {
+        reader.read_heap(first_on_heap.max(after.saturating_add(1)), up_to);
+    }
+    Ok(reader.batches)
+}
+
+struct HistoryReader<'a> {
+    view: &'a View,
+    limits: ReadLimits,
+    needs_previous: bool,
+    batches: Vec<SharedBatch>,
+    /// The total size of the records read so far.
+    bytes: usize,
+}
+
+impl HistoryReader<'_> {
+    /// Returns false if a limit has ended the read.
+    fn read_files(&mut self, after: i64, up_to: i64) -> io::Result<bool> {
+        let mut next = Revision { main: after.saturating_add(1), sub: 0 };
+        let mut last_batch_bytes = 0;
+        while let Some(file) = self.view.records.file_from(next).filter(|_| next.main <= up_to) {
+            for (version, record) in file.read_cached_from(next)? {
+                if version.main > up_to {
+                    return Ok(true);
+                }
+                if self.batches.last().is_none_or(|last| last.revision < version.main) {
+                    if self.limits.are_reached(self.batches.len(), self.bytes) {
+                        return Ok(false);
+                    }
+                    last_batch_bytes = 0;
+                }
+                last_batch_bytes += Change::OVERHEAD_BYTES + record.size();
+                if last_batch_bytes > self.limits.batch_bytes_max {
+                    self.end_at_large_revision(version.main);
+                    return Ok(false);
+                }
+                next = Revision { main: version.main, sub: i64::from(version.sub) + 1 };
+                self.rebuild(version.revision(), version.is_tombstone, record);
+            }
+        }
+        Ok(true)
+    }
+
+    fn read_heap(&mut self, from: i64, up_to: i64) {
+        for batch in self.view.records.batches(from, up_to) {
+            if self.limits.are_reached(self.batches.len(), self.bytes) {
+                return;
+            }
+            let bytes = batch_bytes(batch) + batch.bulk.as_ref().map_or(0, |bulk| bulk.key_bytes() as usize);
+            if bytes + batch.change_count() as usize * Change::OVERHEAD_BYTES > self.limits.batch_bytes_max {
+                return self.end_at_large_revision(batch.revision);
+            }
+            if batch.bulk.is_some() {
+                batch
+                    .records()
+                    .for_each(|(revision, is_tombstone, record)| self.rebuild(revision, is_tombstone, record));
+            } else {
+                self.bytes += bytes;
+                self.batches.push(batch.clone());
+            }
+        }
+    }
+
+    fn rebuild(&mut self, revision: Revision, is_tombstone: bool, record: Record) {
+        let previous =
+            self.needs_previous.then(|| self.view.index.get(record.key())?.version_before(revision)).flatten();
+        // Large previous records end a response early, and the rest of the read would be wasted.
+        self.bytes += record.size().max(previous.map_or(0, |previous| previous.size as usize));
+        append(&mut self.batches, revision.main, change(self.view, is_tombstone, record, previous));
+    }
+
+    fn end_at_large_revision(&mut self, main: i64) {
+        self.batches.pop_if(|last| last.revision == main);
+        if self.batches.is_empty() {
+            self.batches.push(Arc::new(EventBatch::placeholder(main)));
+        }
+    }
+}
+
+impl View {
+    /// Returns the batches with revisions in `(after, up_to]`, reduced to the changes of the
+    /// distinct `keys`. Returns `None` if `after` is below the compacted revision.
+    pub fn history_of_keys(&self, keys: &[&[u8]], after: i64, up_to: i64) -> Option<Vec<SharedBatch>> {
+        (after >= self.compact_revision).then(|| read_keys(self, keys, after, up_to))
+    }
+}
+
+/// Rebuilds the changes of the distinct `keys` with revisions in `(after, up_to]`, oldest first.
+/// `after` must not be below the compacted revision. Blocks as [`read`] does.
+fn read_keys(view: &View, keys: &[&[u8]], after: i64, up_to: i64) -> Vec<SharedBatch> {
+    let revisions = Revision { main: after + 1, sub: 0 }..Revision { main: up_to.saturating_add(1), sub: 0 };
+    let (mut changes, mut versions, mut batches) = (Vec::new(), Vec::new(), Vec::new());
+    for entry in keys.iter().filter_map(|key| view.index.get(key)) {
+        entry.for_each_version_in(&revisions, |version| versions.push(version));
+        let mut before = entry.version_before(revisions.start);
+        changes.extend(versions.drain(..).rev().map(|version| (version, before.replace(version))));
+    }
+    changes.sort_unstable_by_key(|(version, _)| version.revision());
+    for (version, previous) in changes {
+        let record = view.records.locate(version).must_load();
+        append(&mut batches, version.main, change(view, version.is_tombstone, record, previous));
+    }
+    batches
+}
+
+fn change(view: &View, is_tombstone: bool, record: Record, previous: Option<Version>) -> Change {
+    let previous = previous.and_then(Version::live).map(|previous| view.records.previous(previous));
+    Change { kind: ChangeKind::new(is_tombstone), record, previous }
+}
+
+fn append(batches: &mut Vec<SharedBatch>, main: i64, change: Change) {
+    match batches.last_mut() {
+        Some(batch) if batch.revision == main => Arc::make_mut(batch).changes.push(change),
+        _ => batches.push(Arc::new(EventBatch::new(main, vec![change]))),
+    }
+}

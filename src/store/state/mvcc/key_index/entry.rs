@@ -1,0 +1,171 @@
+//! Read access to one key and its versions in the index.
+
+use std::ops::Range;
+
+use kelson_base::proto::{Record, Revision, Version};
+
+use super::leaf::Entry;
+use super::sparse::is_bit_set;
+use super::versions::OlderVersions;
+
+impl<'a> Entry<'a> {
+    /// Returns a copy of the key.
+    pub fn key(self) -> Vec<u8> {
+        self.leaf.keys.get(self.pos)
+    }
+
+    /// Returns the length of the key.
+    #[inline]
+    pub fn key_len(self) -> usize {
+        self.leaf.keys.len_of(self.pos)
+    }
+
+    /// Returns the newest version, which may be a tombstone. That takes a checksum of the key, so
+    /// scans prefer [`Entry::newest_revision`].
+    #[inline]
+    pub fn newest(self) -> Version {
+        self.deleted_at()
+            .map(|revision| self.tombstone(revision))
+            .or_else(|| self.newest_stored())
+            .expect("an entry has a version")
+    }
+
+    /// Returns the revision of the newest version.
+    #[inline]
+    pub fn newest_revision(self) -> Revision {
+        self.deleted_at().unwrap_or_else(|| self.newest().revision())
+    }
+
+    /// Returns the revision of the tombstone that follows the stored versions, if there is one.
+    #[inline]
+    pub(super) fn deleted_at(self) -> Option<Revision> {
+        if self.is_live() { None } else { self.leaf.tombstones.get(self.pos) }
+    }
+
+    /// Builds the version that deletes this key at `revision`.
+    pub(super) fn tombstone(self, revision: Revision) -> Version {
+        Version::of(revision, true, &Record::tombstone(&self.key(), revision.main))
+    }
+
+    /// Returns `None` if the entry has only its tombstone.
+    #[inline]
+    pub(super) fn newest_stored(self) -> Option<Version> {
+        let mut encoded = self.leaf.versions.newest.get(self.pos);
+        (!encoded.is_empty()).then(|| Version::decode(&mut encoded).expect("a leaf is well-formed"))
+    }
+
+    #[inline]
+    pub(super) fn older(self) -> Option<&'a OlderVersions> {
+        self.leaf.versions.older.get(self.pos)
+    }
+
+    /// Returns true unless the key is deleted.
+    #[inline]
+    pub fn is_live(self) -> bool {
+        is_bit_set(self.leaf.live, self.pos)
+    }
+
+    /// Returns the newest version, unless the key is deleted.
+    #[inline]
+    pub fn live(self) -> Option<Version> {
+        self.is_live().then(|| self.newest_stored())?
+    }
+
+    /// Returns the size of the newest record, or 0 if the key is deleted.
+    pub fn live_bytes(self) -> u64 {
+        self.live().map_or(0, |version| version.size.into())
+    }
+
+    /// Returns the version visible at `at_rev`, if the key existed then.
+    #[inline]
+    pub fn live_at(self, at_rev: i64) -> Option<Version> {
+        self.live_before(Revision { main: at_rev, sub: i64::MAX })
+    }
+
+    /// Returns the version visible just before `revision`, if the key existed then.
+    #[inline]
+    pub fn live_before(self, revision: Revision) -> Option<Version> {
+        if self.deleted_at().is_some_and(|deleted| deleted < revision) {
+            return None;
+        }
+        self.version_before(revision)?.live()
+    }
+
+    /// Returns true if the key existed at `at_rev`.
+    pub fn exists_at(self, at_rev: i64) -> bool {
+        self.live_at(at_rev).is_some()
+    }
+
+    /// Returns the newest version at or before `at_rev`, which may be a tombstone.
+    #[inline]
+    pub fn version_at(self, at_rev: i64) -> Option<Version> {
+        self.version_before(Revision { main: at_rev, sub: i64::MAX })
+    }
+
+    /// Returns the newest version older than `revision`.
+    #[inline]
+    pub fn version_before(self, revision: Revision) -> Option<Version> {
+        if let Some(deleted) = self.deleted_at().filter(|deleted| *deleted < revision) {
+            return Some(self.tombstone(deleted));
+        }
+        match self.newest_stored()? {
+            newest if newest.revision() < revision => Some(newest),
+            _ => self.older()?.find_newest(|other| other < revision),
+        }
+    }
+
+    /// Returns true if the key is deleted or has older versions, so that compaction may reclaim
+    /// something.
+    #[inline]
+    pub fn is_stale(self) -> bool {
+        is_bit_set(!self.leaf.live | self.leaf.versions.older.bits(), self.pos)
+    }
+
+    /// Iterates over all versions, newest first.
+    pub fn versions(self) -> impl Iterator<Item = Version> + use<'a> {
+        let tombstone = self.deleted_at().map(|revision| self.tombstone(revision));
+        tombstone
+            .into_iter()
+            .chain(self.newest_stored())
+            .chain(self.older().into_iter().flat_map(|older| older.iter(|_| true)))
+    }
+
+    /// Visits the versions in `revisions`, newest first, decoding few others.
+    #[inline]
+    pub fn for_each_version_in(self, revisions: &Range<Revision>, mut visit: impl FnMut(Version)) {
+        if let Some(deleted) = self.deleted_at().filter(|deleted| revisions.contains(deleted)) {
+            visit(self.tombstone(deleted));
+        }
+        self.for_each_stored_in(revisions, visit);
+    }
+
+    /// Like [`Entry::for_each_version_in`], but cheaper, for a caller that needs only the revisions.
+    pub fn for_each_revision_in(self, revisions: &Range<Revision>, mut visit: impl FnMut(Revision)) {
+        if let Some(deleted) = self.deleted_at().filter(|deleted| revisions.contains(deleted)) {
+            visit(deleted);
+        }
+        self.for_each_stored_in(revisions, |version| visit(version.revision()));
+    }
+
+    #[inline]
+    fn for_each_stored_in(self, revisions: &Range<Revision>, mut visit: impl FnMut(Version)) {
+        let Some(newest) = self.newest_stored() else { return };
+        if revisions.contains(&newest.revision()) {
+            visit(newest);
+        }
+        if let Some(older) = self.older() {
+            let older = older.iter(|revision| revision < revisions.end);
+            older.take_while(|version| version.revision() >= revisions.start).for_each(visit);
+        }
+    }
+
+    /// Returns the revision before which a compaction at `at_rev` drops all versions, or `None` if
+    /// it drops none. As in etcd's `keyIndex.compact`, only the newest of the versions at or before
+    /// `at_rev` is kept, and not even that if it is a tombstone before `at_rev`.
+    pub fn garbage_end(self, at_rev: i64) -> Option<Revision> {
+        let survivor = self.is_stale().then(|| self.version_at(at_rev))??;
+        let mut end = survivor.revision();
+        end.sub += i64::from(survivor.is_tombstone_before(at_rev));
+        self.version_before(end).map(|_| end)
+    }
+}

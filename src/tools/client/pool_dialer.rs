@@ -1,0 +1,125 @@
+//! Connects a [`Client`](super::Client) to the first of its endpoints that responds.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper_util::rt::TokioIo;
+use kelson_server::raft::transport::Io;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+use tonic::transport::{Channel, Endpoint};
+
+use super::dial::Remote;
+use super::pool::{Candidate, Pool, Selection};
+
+/// Time that a connection attempt runs alone before the next endpoint is dialed in parallel.
+const DIAL_STAGGER: Duration = Duration::from_millis(100);
+/// Time after which an endpoint that accepts connections but does not respond yields to the others.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Delay after every endpoint has failed to connect.
+const ROUND_DELAY: Duration = Duration::from_millis(50);
+
+/// The endpoints of a client, and the failures to reach them.
+pub struct PoolDialer {
+    /// Its current endpoint is the one last connected to, or the next one to dial.
+    pub pool: Pool<Remote>,
+    /// The latest connection failure, reported to callers that time out.
+    pub last_error: Mutex<Option<String>>,
+    /// Notifies callers that want to fail fast when nothing listens on an endpoint.
+    pub connection_refused: Notify,
+    /// The time limit of each attempt.
+    time_limit: Duration,
+}
+
+impl Candidate for Remote {}
+
+impl PoolDialer {
+    /// Creates a dialer that gives each attempt `time_limit`.
+    pub fn new(remotes: Vec<Remote>, time_limit: Duration) -> Self {
+        Self { pool: Pool::new(remotes), last_error: Mutex::new(None), connection_refused: Notify::new(), time_limit }
+    }
+
+    /// Returns a channel with the settings of `transport`, which dials on first use.
+    pub fn channel(self: &Arc<Self>, transport: &Endpoint) -> Channel {
+        // The authority stays the same even if the dialer reaches another endpoint. Only proxies care
+        // about it, and a proxy is usually the sole endpoint.
+        let builder = transport.clone().origin(self.pool.current().0.origin());
+        let dialer = self.clone();
+        builder.connect_with_connector_lazy(tower::service_fn(move |_: http::Uri| {
+            let dialer = dialer.clone();
+            async move { io::Result::Ok(TokioIo::new(dialer.dial().await)) }
+        }))
+    }
+
+    /// Connects to the first endpoint that responds. Retries indefinitely, so the caller must
+    /// enforce a deadline.
+    pub async fn dial(&self) -> Box<dyn Io> {
+        // If all endpoints are slow, the second round takes any of them.
+        let mut skips_silent = self.pool.endpoints().len() > 1;
+        loop {
+            let attempt = move |remote| self.attempt(remote, skips_silent);
+            if let Ok(mut selected) = self.pool.select(Selection::Staggered(DIAL_STAGGER), attempt).await {
+                self.last_error.lock().take();
+                return selected.found.remove(0);
+            }
+            skips_silent = false;
+            self.pool.rotate();
+            sleep(ROUND_DELAY).await;
+        }
+    }
+
+    /// Dials one endpoint. A failure is recorded at once, because the caller's deadline may expire
+    /// before the other attempts end.
+    async fn attempt(&self, remote: Arc<Remote>, skips_silent: bool) -> Result<Box<dyn Io>, ()> {
+        let timed_out = |_| io::Error::other(format!("connection timed out after {:?}", self.time_limit));
+        match timeout(self.time_limit, remote.dial()).await.map_err(timed_out).flatten() {
+            Ok(stream) => {
+                if skips_silent && is_silent(&remote).await {
+                    Err(())
+                } else {
+                    Ok(stream)
+                }
+            }
+            Err(error) => {
+                *self.last_error.lock() = Some(format!("{} is unreachable: {error}", remote.endpoint));
+                // A missing Unix socket yields `NotFound`.
+                if matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound) {
+                    self.connection_refused.notify_waiters();
+                }
+                Err(())
+            }
+        }
+    }
+}
+
+/// Returns true if an endpoint accepts connections but does not respond, as the host of a frozen
+/// member does. A TLS handshake has ruled that out already.
+async fn is_silent(remote: &Remote) -> bool {
+    !remote.is_tls() && timeout(PROBE_TIMEOUT, remote.probe()).await.is_err()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::client::dial::TlsOptions;
+
+    #[tokio::test]
+    async fn endpoint_that_accepts_but_never_responds_is_skipped() {
+        let frozen = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let healthy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoints = [&frozen, &healthy].map(|listener| listener.local_addr().unwrap().to_string());
+        tokio::spawn(async move {
+            loop {
+                drop(healthy.accept().await.unwrap());
+            }
+        });
+        let remotes = endpoints.iter().map(|endpoint| Remote::new(&TlsOptions::default(), endpoint).unwrap());
+        let dialer = PoolDialer::new(remotes.collect(), Duration::from_secs(60));
+        dialer.dial().await;
+        assert_eq!(dialer.pool.current().0.endpoint, endpoints[1]);
+    }
+}

@@ -1,0 +1,31 @@
+//! Saves a running member's snapshot to a file, for `kelson snapshot save` and `etcdctl snapshot save`.
+
+use kelson_base::config::Encryption;
+
+use super::plaintext::OutputMode;
+use super::staged_file::StagedFile;
+use crate::args::{CommandError, Matches};
+use crate::common::encryption;
+use crate::connect::source::Source;
+
+/// Reads `--in-clear` and the key flags. Blocks while loading the keys.
+pub fn output_mode(matches: &Matches) -> Result<OutputMode, CommandError> {
+    match OutputMode::new(matches)? {
+        // A save decrypts nothing, so an operator who passes keys expects encrypted output.
+        OutputMode::Plaintext if encryption(matches) != Encryption::default() => {
+            Err(CommandError::usage("--in-clear and encryption keys are mutually exclusive"))
+        }
+        mode => Ok(mode),
+    }
+}
+
+/// Downloads a snapshot and atomically creates `file`. Returns the message to print.
+pub async fn save(mut source: Source, mode: &OutputMode, file: &str) -> Result<String, String> {
+    source.unless_encrypted = matches!(mode, OutputMode::Unspecified);
+    let staged = StagedFile::new(file)?;
+    let version = source.save(&*mode.disk(), &staged.path()).await?;
+    staged.commit()?;
+    // etcd reports the version only since 3.6.
+    let version = if version.is_empty() { version } else { format!("Server version {version}\n") };
+    Ok(format!("Snapshot saved at {file}\n{version}{}", mode.notice()))
+}
