@@ -7,7 +7,7 @@ use std::path::Path;
 use std::{env, fs, io};
 
 /// Writes the copy to `OUT_DIR/patched/src/crate`, and reports stale patches to Cargo as errors.
-pub fn write_patched_crate() {
+pub(crate) fn write_patched_crate() {
     println!("cargo::rerun-if-changed=.");
     println!("cargo::rerun-if-changed=../../mutants");
     let errors = match patch::apply_all(Path::new("../..")) {

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// File contents by path from the package root.
-pub type Files = BTreeMap<PathBuf, String>;
+pub(crate) type Files = BTreeMap<PathBuf, String>;
 
 #[derive(Default)]
 struct Hunk<'a> {
@@ -18,7 +18,7 @@ struct Hunk<'a> {
 }
 
 /// Returns the patched text of every file that a patch names, or one error per bad hunk.
-pub fn apply_all(root: &Path) -> Result<Files, Vec<String>> {
+pub(crate) fn apply_all(root: &Path) -> Result<Files, Vec<String>> {
     let mut names: Vec<_> = fs::read_dir(root.join("mutants"))
         .and_then(|entries| entries.map(|entry| Ok(Path::new("mutants").join(entry?.file_name()))).collect())
         .map_err(|error| vec![format!("mutants: {error}")])?;
@@ -35,7 +35,7 @@ pub fn apply_all(root: &Path) -> Result<Files, Vec<String>> {
 
 /// Applies `patch` to `files`, and reads missing files from `root`. Returns the errors, each
 /// starting with its line number in the patch.
-pub fn apply(root: &Path, patch: &str, files: &mut Files) -> Vec<String> {
+pub(crate) fn apply(root: &Path, patch: &str, files: &mut Files) -> Vec<String> {
     let apply_hunk = |hunk: &Hunk<'_>| {
         hunk.apply(root, files).err().map(|error| format!("{}: cannot patch {}: {error}", hunk.line, hunk.file))
     };

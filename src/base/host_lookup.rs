@@ -75,7 +75,7 @@ pub async fn latest(host: &str) -> io::Result<Vec<IpAddr>> {
 ///
 /// # Errors
 /// Returns the resolver's error.
-pub fn resolve_blocking(host: &str) -> io::Result<Vec<SocketAddr>> {
+pub(crate) fn resolve_blocking(host: &str) -> io::Result<Vec<SocketAddr>> {
     parse_literal(host).unwrap_or_else(|| os::search_list::resolve(host))
 }
 

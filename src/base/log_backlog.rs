@@ -44,11 +44,11 @@ pub fn abandon() {
 }
 
 /// Counts log lines that did not reach an output.
-pub fn count_dropped(lines: u64) {
+pub(crate) fn count_dropped(lines: u64) {
     DROPPED_LINES.fetch_add(lines, Ordering::Relaxed);
 }
 
 /// Returns the number of dropped log lines, summed over all outputs.
-pub fn dropped_lines() -> u64 {
+pub(crate) fn dropped_lines() -> u64 {
     DROPPED_LINES.load(Ordering::Relaxed)
 }

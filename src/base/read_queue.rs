@@ -25,12 +25,12 @@ struct State {
 }
 
 impl ReadQueue {
-    pub const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self(Mutex::new(State { reads: VecDeque::new(), workers: 0 }))
     }
 
     /// Returns true if the caller must start a worker.
-    pub fn push(&self, read: Box<dyn Read>, workers_max: u64) -> bool {
+    pub(crate) fn push(&self, read: Box<dyn Read>, workers_max: u64) -> bool {
         let State { reads, workers } = &mut *self.0.lock();
         if reads.len() == reads.capacity() {
             // Cancelled requests would otherwise accumulate while the disk hangs.
@@ -44,7 +44,7 @@ impl ReadQueue {
     }
 
     /// The calling worker must exit after `None`.
-    pub fn pop(&self) -> Option<Box<dyn Read>> {
+    pub(crate) fn pop(&self) -> Option<Box<dyn Read>> {
         let mut state = self.0.lock();
         let read = state.reads.pop_front();
         state.workers -= u64::from(read.is_none());

@@ -4,6 +4,8 @@
 //! This crate is a part of `kelson`, and its API changes without notice.
 
 #![deny(unsafe_code)]
+// The default build finds unused code. The others leave out some callers.
+#![cfg_attr(any(not(feature = "full"), feature = "simulation"), allow(dead_code, unused_imports, unreachable_pub))]
 
 cfg_if::cfg_if! {
     if #[cfg(feature = "mutants")] {

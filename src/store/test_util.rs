@@ -22,7 +22,7 @@ pub fn open(disk: &(impl Disk + Clone + 'static)) -> Snapshots {
 }
 
 /// Opens [`DIR`] with `options`.
-pub fn open_with(disk: &(impl Disk + Clone + 'static), options: &Options) -> Snapshots {
+pub(crate) fn open_with(disk: &(impl Disk + Clone + 'static), options: &Options) -> Snapshots {
     let dir = DataFiles::open(Arc::new(disk.clone()), DIR.into(), options.clone()).unwrap();
     let (snapshots, copies) = Snapshots::scan(dir).unwrap();
     assert_eq!(copies.errors, [""; 0]);

@@ -16,7 +16,7 @@ static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
 });
 
 /// Encodes a message. `name` is its full type name, such as `etcdserverpb.PutResponse`.
-pub fn message(name: &str, message: &impl Message) -> String {
+pub(crate) fn message(name: &str, message: &impl Message) -> String {
     let descriptor = POOL.get_message_by_name(name).expect("every response type has a descriptor");
     let message = DynamicMessage::decode(descriptor, &message.encode_to_vec()[..]);
     let mut text = String::new();
@@ -65,7 +65,7 @@ fn write_value(text: &mut String, value: &Value) {
 }
 
 /// Encodes a JSON string. Like Go, also escapes the characters that are unsafe in an HTML script.
-pub fn string(text: &str) -> String {
+pub(crate) fn string(text: &str) -> String {
     let mut quoted = serde_json::Value::from(text).to_string();
     for (plain, escaped) in [('<', "\\u003c"), ('>', "\\u003e"), ('&', "\\u0026")] {
         quoted = quoted.replace(plain, escaped);
@@ -74,13 +74,13 @@ pub fn string(text: &str) -> String {
 }
 
 /// Builds an object from names and already encoded values.
-pub fn object(fields: &[(&str, String)]) -> String {
+pub(crate) fn object(fields: &[(&str, String)]) -> String {
     let fields: Vec<_> = fields.iter().map(|(name, value)| format!("\"{name}\":{value}")).collect();
     format!("{{{}}}", fields.join(","))
 }
 
 /// Builds an array from already encoded values.
-pub fn list(values: impl IntoIterator<Item = String>) -> String {
+pub(crate) fn list(values: impl IntoIterator<Item = String>) -> String {
     format!("[{}]", values.into_iter().collect::<Vec<_>>().join(","))
 }
 

@@ -16,7 +16,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A progress indicator on stderr. Redraws one line on a terminal, and otherwise appends lines.
-pub struct Progress {
+pub(crate) struct Progress {
     clock: Clock,
     is_enabled: bool,
     is_terminal: bool,
@@ -28,7 +28,7 @@ pub struct Progress {
 
 impl Progress {
     /// Starts tracking an operation.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let is_terminal = io::stderr().is_terminal();
         let interval = if is_terminal { PROGRESS_INTERVAL } else { PROGRESS_LINE_INTERVAL };
         Self {
@@ -43,7 +43,7 @@ impl Progress {
 
     /// Reports that `bytes` of `total` are done. Redraws are rate-limited, so this is cheap enough
     /// to call for every record.
-    pub fn update(&mut self, bytes: u64, total: u64) {
+    pub(crate) fn update(&mut self, bytes: u64, total: u64) {
         if self.is_enabled && self.clock.now() >= self.next_update {
             self.next_update = self.clock.now() + self.interval;
             let (label, start) = self.step;
@@ -54,7 +54,7 @@ impl Progress {
     }
 
     /// Like [`Progress::update`], for an operation with several steps.
-    pub fn update_step(&mut self, label: &'static str, bytes: u64, total: u64) {
+    pub(crate) fn update_step(&mut self, label: &'static str, bytes: u64, total: u64) {
         if self.step.0 == label {
             self.update(bytes, total);
         } else {
@@ -63,7 +63,7 @@ impl Progress {
     }
 
     /// Shows a message immediately, for a phase of unknown length.
-    pub fn set_message(&mut self, text: &str) {
+    pub(crate) fn set_message(&mut self, text: &str) {
         if self.is_enabled && (self.is_terminal || self.clock.now() >= self.interval) {
             self.next_update += PROGRESS_INTERVAL;
             self.draw(text);

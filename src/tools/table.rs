@@ -7,14 +7,14 @@ const HIGHLIGHT: [&str; 2] = ["\x1b[7m", "\x1b[0m"];
 
 /// Renders a table with centered headings and right-aligned values. Each column fits its widest
 /// cell.
-pub fn table(titles: &[&str], rows: &[Vec<String>]) -> String {
+pub(crate) fn table(titles: &[&str], rows: &[Vec<String>]) -> String {
     let titles: Vec<_> = titles.iter().map(|title| heading(title)).collect();
     highlighted_table(&titles, rows, |_, _| false)
 }
 
 /// Renders a table without borders. The first column holds names, which are left-aligned and
 /// shortened so that the table fits `width_max` if possible.
-pub fn compact_table(titles: &[&str], rows: &[Vec<String>], width_max: usize) -> String {
+pub(crate) fn compact_table(titles: &[&str], rows: &[Vec<String>], width_max: usize) -> String {
     const GAP: usize = 2;
     const NAME_WIDTH_MIN: usize = 8;
     let header: Vec<_> = titles.iter().map(|title| heading(title)).collect();
@@ -31,13 +31,13 @@ pub fn compact_table(titles: &[&str], rows: &[Vec<String>], width_max: usize) ->
 }
 
 /// Converts a column title to its heading: uppercase, with spaces for underscores.
-pub fn heading(title: &str) -> String {
+pub(crate) fn heading(title: &str) -> String {
     title.to_uppercase().replace('_', " ")
 }
 
 /// Like [`table`], but uses `titles` verbatim and highlights each cell for which
 /// `is_highlighted(row, column)` is true.
-pub fn highlighted_table(
+pub(crate) fn highlighted_table(
     titles: &[String],
     rows: &[Vec<String>],
     is_highlighted: impl Fn(usize, usize) -> bool,

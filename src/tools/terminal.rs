@@ -15,11 +15,11 @@ const LEAVE_SCREEN: &str = "\x1b[?25h\x1b[?1049l";
 const SGR_DELIMITERS: [char; 2] = ['\x1b', 'm'];
 
 /// Guard for full-screen mode. Dropping it restores the terminal.
-pub struct Screen(Option<Termios>);
+pub(crate) struct Screen(Option<Termios>);
 
 impl Screen {
     /// Enters the alternate screen and disables echo and line buffering.
-    pub fn open() -> Result<Self, ExitError> {
+    pub(crate) fn open() -> Result<Self, ExitError> {
         let original = tcgetattr(io::stdin()).ok();
         if let Some(original) = &original {
             let mut unbuffered = original.clone();
@@ -43,7 +43,7 @@ impl Drop for Screen {
 
 /// Resolves when the user presses `q` or a shutdown signal arrives, even one sent before the first
 /// poll.
-pub fn quit_requested() -> impl Future<Output = ()> {
+pub(crate) fn quit_requested() -> impl Future<Output = ()> {
     let shutdown = signals::shutdown_requested();
     async {
         tokio::select! {
@@ -62,17 +62,17 @@ async fn wait_for_quit_key() {
 }
 
 /// Returns the terminal size as `[columns, rows]`.
-pub fn size() -> [usize; 2] {
+pub(crate) fn size() -> [usize; 2] {
     size_or_default(tcgetwinsize(io::stdout()).map_or([0, 0], |size| [size.ws_col.into(), size.ws_row.into()]))
 }
 
 /// Returns the columns available on standard output, which are unlimited unless it is a terminal.
-pub fn output_width() -> usize {
+pub(crate) fn output_width() -> usize {
     if io::stdout().is_terminal() { size()[0] } else { usize::MAX }
 }
 
 /// Breaks `line` at spaces into lines of at most `columns` characters. Longer words stay intact.
-pub fn wrap(line: &str, columns: usize) -> String {
+pub(crate) fn wrap(line: &str, columns: usize) -> String {
     let mut lines: Vec<String> = Vec::new();
     for word in line.split(' ') {
         match lines.last_mut() {
@@ -90,7 +90,7 @@ fn size_or_default([columns, rows]: [usize; 2]) -> [usize; 2] {
 
 /// Clips `frame` to the terminal size and adds the escape sequences that overwrite the previous
 /// frame.
-pub fn fit(frame: &str, [columns, rows]: [usize; 2]) -> String {
+pub(crate) fn fit(frame: &str, [columns, rows]: [usize; 2]) -> String {
     let lines: Vec<_> =
         frame.lines().take(rows).map(|line| format!("{}\x1b[K", truncate_line(line, columns))).collect();
     format!("\x1b[H{}\x1b[J", lines.join("\r\n"))

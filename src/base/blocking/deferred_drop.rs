@@ -6,7 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 /// Drops values in the background. Clones share the queue.
-pub struct DropQueue<T> {
+pub(crate) struct DropQueue<T> {
     // Values waiting to be dropped, or `None` if no drain is scheduled. The lock is not held while
     // dropping.
     pending: Arc<Mutex<Option<Vec<T>>>>,
@@ -18,7 +18,7 @@ struct DrainGuard<T>(DropQueue<T>);
 
 impl<T: Send + 'static> DropQueue<T> {
     /// Queues `value` to be dropped on the blocking pool.
-    pub fn push(&self, value: T) {
+    pub(crate) fn push(&self, value: T) {
         let mut pending = self.pending.lock();
         let is_first = pending.is_none();
         pending.get_or_insert_default().push(value);

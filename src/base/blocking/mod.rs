@@ -28,7 +28,7 @@ use tokio::sync::oneshot;
 use super::member_scope;
 use crate::task::{self, Task};
 
-pub use deferred_drop::DropQueue;
+pub(crate) use deferred_drop::DropQueue;
 pub use single_flight::{SingleFlight, StartGuard};
 #[cfg(feature = "simulation")]
 pub use tasks::{Notifier, WorkerLoop};
@@ -166,7 +166,7 @@ impl<T: Send + 'static> Drop for DeferredDrop<T> {
 }
 
 /// Returns the number of cores that the process may use. It is constant in a simulation.
-pub fn cores() -> usize {
+pub(crate) fn cores() -> usize {
     static CORES: LazyLock<usize> = LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
     if cfg!(feature = "simulation") { 4 } else { *CORES }
 }

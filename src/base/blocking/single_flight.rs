@@ -11,7 +11,7 @@ use futures_util::future::{Shared, WeakShared};
 use parking_lot::Mutex;
 
 /// One run of the operation. Clones resolve to the same result.
-pub type Flight<T> = Shared<Pin<Box<dyn Future<Output = T> + Send>>>;
+pub(crate) type Flight<T> = Shared<Pin<Box<dyn Future<Output = T> + Send>>>;
 
 type WeakFlight<T> = WeakShared<Pin<Box<dyn Future<Output = T> + Send>>>;
 

@@ -6,7 +6,7 @@ use super::list::{parse_urls, split_list};
 use super::{ClusterState, Config, Url};
 
 /// Parses `name=url,…`. A name appears once for each of its URLs.
-pub fn parse(text: &str) -> Result<BTreeMap<String, Vec<Url>>, String> {
+pub(crate) fn parse(text: &str) -> Result<BTreeMap<String, Vec<Url>>, String> {
     let mut members = BTreeMap::<String, Vec<Url>>::new();
     for part in split_list(text) {
         let (name, url) = part
@@ -23,7 +23,7 @@ pub fn parse(text: &str) -> Result<BTreeMap<String, Vec<Url>>, String> {
 }
 
 /// Checks that the cluster lists this member at its advertised URLs, without DNS lookups.
-pub fn check(config: &Config) -> Result<(), String> {
+pub(crate) fn check(config: &Config) -> Result<(), String> {
     check_spare(config)?;
     let Some(urls) = config.initial_cluster.get(&config.name) else {
         // Such a member can only join, so it may share the founders' list.
@@ -49,7 +49,7 @@ pub fn check(config: &Config) -> Result<(), String> {
 
 /// Returns the reason why a member without data must not start. etcd reads the v2 settings only
 /// then, and ignoring them would bootstrap a separate, empty cluster that clients could write to.
-pub fn v2_refusal(settings: &BTreeMap<&'static str, String>) -> Option<String> {
+pub(crate) fn v2_refusal(settings: &BTreeMap<&'static str, String>) -> Option<String> {
     if let Some(mode) = settings.get("proxy").filter(|mode| matches!(mode.as_str(), "on" | "readonly")) {
         return Some(format!(
             "--proxy={mode} is not supported: kelson has no v2 proxy; use kelson grpc-proxy or kelson gateway"

@@ -82,7 +82,7 @@ struct Entries<'a> {
 }
 
 /// Reads a configuration file. Errors include its path.
-pub fn read(path: &Path) -> Result<ConfigBuilder, String> {
+pub(crate) fn read(path: &Path) -> Result<ConfigBuilder, String> {
     let read_file = || {
         let mut bytes = Vec::new();
         File::open(path)?.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map(|_| bytes)

@@ -15,7 +15,7 @@ const MESSAGE_BYTES_MAX: usize = 48 << 10;
 const INFO: u8 = 6;
 
 /// A writer that sends each line as one journal entry.
-pub struct Journal {
+pub(crate) struct Journal {
     socket: UnixDatagram,
     program: String,
 }
@@ -25,7 +25,7 @@ impl Journal {
     ///
     /// # Errors
     /// Fails if journald is not running.
-    pub fn open() -> io::Result<Self> {
+    pub(crate) fn open() -> io::Result<Self> {
         Self::connect(SOCKET)
     }
 

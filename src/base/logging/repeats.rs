@@ -26,10 +26,10 @@ const TRACKED_MAX: usize = 1000;
 const REPEATED_FIELD: &str = "repeated";
 
 /// A monotonic clock with an arbitrary origin.
-pub type NowFn = Box<dyn Fn() -> Duration + Send + Sync>;
+pub(crate) type NowFn = Box<dyn Fn() -> Duration + Send + Sync>;
 
 /// Tracks recent messages and suppresses their repeats.
-pub struct RepeatFilter {
+pub(crate) struct RepeatFilter {
     now: NowFn,
     // Locked briefly by each thread that logs.
     state: Mutex<State>,
@@ -54,13 +54,13 @@ struct TrackedMessage {
 
 impl RepeatFilter {
     /// Creates a filter that reads the time from `now`.
-    pub fn new(now: NowFn) -> Self {
+    pub(crate) fn new(now: NowFn) -> Self {
         Self { now, state: Mutex::default() }
     }
 
     /// Returns the lines to write for a new event: any summaries that are due, and the event itself
     /// unless it is a repeat.
-    pub fn filter(&self, metadata: &Metadata<'_>, line: LogLine) -> Vec<LogLine> {
+    pub(crate) fn filter(&self, metadata: &Metadata<'_>, line: LogLine) -> Vec<LogLine> {
         if *metadata.level() > Level::INFO {
             return vec![line];
         }

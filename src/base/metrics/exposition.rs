@@ -13,7 +13,7 @@ use crate::blocking::{Pool, SingleFlight};
 use crate::clock::Clock;
 
 /// Runs one rendering at a time.
-pub struct Renderer {
+pub(crate) struct Renderer {
     pool: Pool,
     /// Indexed by `has_key_names`.
     plain: [SingleFlight<Bytes>; 2],

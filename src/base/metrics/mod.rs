@@ -38,7 +38,8 @@ pub use history::{BucketCounts, History, INTERVAL as SAMPLE_INTERVAL};
 pub use memory::{MemoryPart, set_allocated};
 pub use peers::Peers;
 pub use prefixes::Prefixes;
-pub use requests::{ClientRequests, Op, OpLatencies};
+pub use requests::Op;
+pub(crate) use requests::{ClientRequests, OpLatencies};
 
 /// All metrics of one server.
 pub struct Metrics {
@@ -146,7 +147,6 @@ pub struct Mvcc {
     pub db_total_bytes: IntGauge,
     pub db_in_use_bytes: IntGauge,
     pub db_logical_bytes: IntGauge,
-    pub db_open_read_transactions: IntGauge,
     pub db_compaction_keys: IntCounter,
     pub db_compaction_last: IntGauge,
     pub db_compaction_pause_milliseconds: Histogram,
@@ -165,18 +165,13 @@ pub struct Mvcc {
 #[expect(missing_docs, reason = "each field is described by its help text")]
 pub struct Disk {
     pub wal_fsync_seconds: Histogram,
-    pub wal_write_seconds: Histogram,
     pub wal_write_bytes: IntGauge,
     /// Times manifest commits, which correspond to bbolt commits.
     pub backend_commit_seconds: Histogram,
     pub backend_snapshot_seconds: Histogram,
     pub backend_defrag_seconds: Histogram,
     pub defrag_inflight: IntGauge,
-    pub snap_fsync_seconds: Histogram,
-    pub snap_db_fsync_seconds: Histogram,
-    pub snap_db_save_seconds: Histogram,
     pub snap_save_seconds: Histogram,
-    pub snap_save_marshalling_seconds: Histogram,
     pub snapshot_failures: IntCounter,
     pub scrubbed_bytes: IntCounter,
     pub corruptions: IntCounter,
@@ -248,6 +243,7 @@ impl Metrics {
     /// Creates and registers all metrics of a member.
     pub fn new(config: &Config) -> Self {
         let registrar = Registrar(Registry::new());
+        register_constants(&registrar);
         let metrics = Self {
             server: Server::new(&registrar),
             mvcc: Mvcc::new(&registrar),
@@ -504,10 +500,6 @@ impl Mvcc {
                 .gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "Bytes that count against the storage quota."),
             db_logical_bytes: registrar
                 .gauge("etcd_mvcc_db_logical_size_in_bytes", "Size of all live keys in bytes, excluding history."),
-            db_open_read_transactions: registrar.gauge(
-                "etcd_mvcc_db_open_read_transactions",
-                "Always 0: reads use immutable views, not backend transactions.",
-            ),
             db_compaction_keys: registrar
                 .counter("etcd_debugging_mvcc_db_compaction_keys_total", "Revisions dropped by compactions."),
             db_compaction_last: registrar.gauge(
@@ -549,15 +541,36 @@ impl Mvcc {
     }
 }
 
+/// Registers the metrics of etcd that measure nothing in kelson, because dashboards expect them.
+fn register_constants(registrar: &Registrar) {
+    let latency = |name, help| registrar.histogram(name, help, Buckets::LATENCY);
+    registrar
+        .gauge("etcd_mvcc_db_open_read_transactions", "Always 0: reads use immutable views, not backend transactions.");
+    latency(
+        "etcd_disk_wal_write_duration_seconds",
+        "Always 0: a WAL write and its fsync are timed together, in etcd_disk_wal_fsync_duration_seconds.",
+    );
+    latency(
+        "etcd_snap_fsync_duration_seconds",
+        "Always 0: the fsync is included in etcd_debugging_snap_save_total_duration_seconds.",
+    );
+    latency("etcd_snap_db_fsync_duration_seconds", "Always 0: a state transfer is synced as it is received.");
+    registrar.histogram(
+        "etcd_snap_db_save_total_duration_seconds",
+        "Always 0: a state transfer is saved as it is received.",
+        Buckets(0.1, 2.0, 10),
+    );
+    latency(
+        "etcd_debugging_snap_save_marshalling_duration_seconds",
+        "Always 0: a Raft snapshot is encoded while it is written.",
+    );
+}
+
 impl Disk {
     fn new(registrar: &Registrar) -> Self {
         let latency = |name, help| registrar.histogram(name, help, Buckets::LATENCY);
         Self {
             wal_fsync_seconds: latency("etcd_disk_wal_fsync_duration_seconds", "Latency of WAL fsyncs."),
-            wal_write_seconds: latency(
-                "etcd_disk_wal_write_duration_seconds",
-                "Always 0: a WAL write and its fsync are timed together, in etcd_disk_wal_fsync_duration_seconds.",
-            ),
             wal_write_bytes: registrar.gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the WAL."),
             backend_commit_seconds: latency(
                 "etcd_disk_backend_commit_duration_seconds",
@@ -575,26 +588,9 @@ impl Disk {
             ),
             defrag_inflight: registrar
                 .gauge("etcd_disk_defrag_inflight", "1 while a defragmentation is running, otherwise 0."),
-            snap_fsync_seconds: latency(
-                "etcd_snap_fsync_duration_seconds",
-                "Always 0: the fsync is included in etcd_debugging_snap_save_total_duration_seconds.",
-            ),
-            snap_db_fsync_seconds: latency(
-                "etcd_snap_db_fsync_duration_seconds",
-                "Always 0: a state transfer is synced as it is received.",
-            ),
-            snap_db_save_seconds: registrar.histogram(
-                "etcd_snap_db_save_total_duration_seconds",
-                "Always 0: a state transfer is saved as it is received.",
-                Buckets(0.1, 2.0, 10),
-            ),
             snap_save_seconds: latency(
                 "etcd_debugging_snap_save_total_duration_seconds",
                 "Time to save a Raft snapshot.",
-            ),
-            snap_save_marshalling_seconds: latency(
-                "etcd_debugging_snap_save_marshalling_duration_seconds",
-                "Always 0: a Raft snapshot is encoded while it is written.",
             ),
             snapshot_failures: registrar
                 .counter("kelson_snapshot_failures_total", "Failed attempts to write a data file or the manifest."),

@@ -3,7 +3,7 @@
 /// The memory of this process.
 pub struct Memory {
     /// Dirty and compressed pages, which the kernel cannot discard.
-    pub footprint_bytes: u64,
+    pub(crate) footprint_bytes: u64,
     /// All resident pages, including those of mapped files.
     pub resident_bytes: u64,
 }

@@ -13,7 +13,7 @@ mod memory_limit;
 pub mod net;
 pub mod optional;
 pub mod process;
-pub mod search_list;
+pub(crate) mod search_list;
 #[cfg(all(test, debug_assertions, target_os = "linux"))]
 mod tests;
 

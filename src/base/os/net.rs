@@ -55,7 +55,7 @@ pub fn is_closed_by_peer(socket: BorrowedFd<'_>) -> bool {
 
 /// Returns the index of the network interface called `name`, if there is one.
 #[expect(unsafe_code, reason = "the standard library cannot look up an interface")]
-pub fn interface_index(name: &str) -> Option<u32> {
+pub(crate) fn interface_index(name: &str) -> Option<u32> {
     let name = std::ffi::CString::new(name).ok()?;
     // SAFETY: the argument is a NUL-terminated string that outlives the call.
     Some(unsafe { libc::if_nametoindex(name.as_ptr()) }).filter(|index| *index != 0)
@@ -96,7 +96,7 @@ pub fn reserve_port() -> io::Result<(u16, Option<Socket>)> {
 /// # Errors
 /// Fails if the settings are invalid or name no server.
 #[cfg_attr(target_vendor = "apple", expect(unused_variables, reason = "hickory has no parser there"))]
-pub fn resolver_settings(resolv_conf: &[u8]) -> io::Result<(ResolverConfig, ResolverOpts)> {
+pub(crate) fn resolver_settings(resolv_conf: &[u8]) -> io::Result<(ResolverConfig, ResolverOpts)> {
     #[cfg(target_vendor = "apple")]
     let settings = system_conf::read_system_conf();
     #[cfg(not(target_vendor = "apple"))]

@@ -32,7 +32,7 @@ pub fn raise_descriptor_limit(wanted: u64) -> io::Result<()> {
 /// # Errors
 /// Fails if memory is exhausted.
 #[expect(unsafe_code, reason = "the standard library has no exit handlers")]
-pub fn at_exit(handler: extern "C" fn()) -> io::Result<()> {
+pub(crate) fn at_exit(handler: extern "C" fn()) -> io::Result<()> {
     // SAFETY: the handler is a safe function, which lives as long as the process.
     if unsafe { libc::atexit(handler) } == 0 { Ok(()) } else { Err(io::ErrorKind::OutOfMemory.into()) }
 }
@@ -43,14 +43,14 @@ pub fn running_binary_link() -> Option<&'static Path> {
 }
 
 /// Returns the number of open file descriptors.
-pub fn open_descriptors() -> Option<usize> {
+pub(crate) fn open_descriptors() -> Option<usize> {
     let entries = std::fs::read_dir(if is_linux() { "/proc/self/fd" } else { "/dev/fd" }).ok()?;
     // Exclude the descriptor used to read the directory.
     Some(entries.count().saturating_sub(1))
 }
 
 /// Returns the IP bytes received and sent in this network namespace. The fallback returns `None`.
-pub fn network_bytes() -> Option<(u64, u64)> {
+pub(crate) fn network_bytes() -> Option<(u64, u64)> {
     parse_netstat(&read_kernel_file("/proc/self/net/netstat")?)
 }
 
@@ -62,16 +62,16 @@ pub struct Usage {
     /// The resident set size.
     pub resident_bytes: i64,
     /// The size of the address space.
-    pub virtual_bytes: i64,
+    pub(crate) virtual_bytes: i64,
     /// The number of OS threads.
     pub threads: i64,
     /// The Unix time at which the process started.
-    pub start_time_seconds: Option<f64>,
+    pub(crate) start_time_seconds: Option<f64>,
 }
 
 impl Usage {
     /// Reads the current values. The fallback has only CPU time and resident memory.
-    pub fn current() -> Option<Self> {
+    pub(crate) fn current() -> Option<Self> {
         if !is_linux() {
             let resident_bytes = ResidentSet::current().map_or(0, |set| (set.anon_bytes + set.file_bytes) as i64);
             return Some(Self { cpu_seconds: cpu_seconds()?, resident_bytes, ..Self::default() });

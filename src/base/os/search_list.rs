@@ -13,7 +13,7 @@ const DOMAINS_MAX: usize = 32;
 ///
 /// # Errors
 /// Returns the resolver's error for `host` itself.
-pub fn resolve(host: &str) -> io::Result<Vec<SocketAddr>> {
+pub(crate) fn resolve(host: &str) -> io::Result<Vec<SocketAddr>> {
     let result = lookup(host);
     if result.is_ok() || !cfg!(target_env = "musl") {
         return result;

@@ -56,9 +56,9 @@ pub struct AdminEndpoints {
     /// Authenticates and authorizes requests.
     pub authn: Arc<Authenticator>,
     /// Statistics of the client connections, if enabled.
-    pub conn_stats: Option<Arc<ConnStats>>,
+    pub(crate) conn_stats: Option<Arc<ConnStats>>,
     /// Records the slowest calls.
-    pub slow_log: Arc<SlowLog>,
+    pub(crate) slow_log: Arc<SlowLog>,
     scan_pool: Pool,
     local_health: HealthSource,
     health_slots: Semaphore,

@@ -14,18 +14,18 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(1);
 const QUEUED_LISTINGS_MAX: usize = 8;
 
 /// Describes the local member.
-pub struct Reporter {
+pub(crate) struct Reporter {
     node: Arc<Node>,
     config: Arc<Config>,
     listing_pool: Pool,
 }
 
 impl Reporter {
-    pub fn new(node: Arc<Node>, config: Arc<Config>) -> Self {
+    pub(crate) fn new(node: Arc<Node>, config: Arc<Config>) -> Self {
         Self { node, config, listing_pool: Pool::new(1, QUEUED_LISTINGS_MAX) }
     }
 
-    pub async fn report(&self) -> Value {
+    pub(crate) async fn report(&self) -> Value {
         let leftovers = self.leftovers().await;
         let spaces = self.node.storage().disk_space.spaces();
         let disks = spaces.iter().map(|(dir, space)| {

@@ -19,7 +19,7 @@ const EVENTS_MAX: usize = 200;
 
 /// The recent events of one member.
 #[derive(Default)]
-pub struct EventLog(Mutex<State>);
+pub(crate) struct EventLog(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -39,7 +39,7 @@ struct Event {
 
 impl EventLog {
     /// Records events until the future is dropped.
-    pub async fn run(self: Arc<Self>, node: Arc<Node>) -> ! {
+    pub(crate) async fn run(self: Arc<Self>, node: Arc<Node>) -> ! {
         let mut previous = Observation {
             leader: None,
             alarms: BTreeSet::new(),
@@ -56,7 +56,7 @@ impl EventLog {
         }
     }
 
-    pub fn to_json(&self) -> Value {
+    pub(crate) fn to_json(&self) -> Value {
         let state = self.0.lock();
         json!({ "events": state.events, "down_since_unix_seconds": state.down_since })
     }

@@ -40,18 +40,18 @@ pub struct ClusterFaults {
 
 impl ClusterFaults {
     /// Counts a committed write. Returns true if its response must be lost.
-    pub fn take_lost_response(&self) -> bool {
+    pub(crate) fn take_lost_response(&self) -> bool {
         self.responses_to_lose.try_update(Ordering::SeqCst, Ordering::SeqCst, |count| count.checked_sub(1)).is_ok()
     }
 
     /// Disconnects the watch streams, or lets them connect again.
-    pub fn set_watches_disconnected(&self, is_disconnected: bool) {
+    pub(crate) fn set_watches_disconnected(&self, is_disconnected: bool) {
         self.watches_disconnected
             .send_if_modified(|current| std::mem::replace(current, is_disconnected) != is_disconnected);
     }
 
     /// Records an otherwise valid token. Returns false if [`Self::expire_tokens`] has expired it.
-    pub fn admit_token(&self, token: &str) -> bool {
+    pub(crate) fn admit_token(&self, token: &str) -> bool {
         let mut tokens = self.tokens.lock();
         if tokens.len() >= TOKENS_MAX {
             tokens.clear();
@@ -60,7 +60,7 @@ impl ClusterFaults {
     }
 
     /// Expires all recorded tokens.
-    pub fn expire_tokens(&self) {
+    pub(crate) fn expire_tokens(&self) {
         self.tokens.lock().values_mut().for_each(|is_expired| *is_expired = true);
     }
 }

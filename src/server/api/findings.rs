@@ -26,7 +26,7 @@ const CLOCK_LATENCY_MAX: Duration = Duration::from_secs(1);
 
 /// Keeps the last two polls. Requests queue on the lock while one of them polls.
 #[derive(Default)]
-pub struct Findings(Mutex<Polls>);
+pub(crate) struct Findings(Mutex<Polls>);
 
 #[derive(Default)]
 struct Polls {
@@ -39,7 +39,7 @@ struct Polls {
 impl Findings {
     /// Returns `findings`, or else `unavailable` with a reason. Only root gets the findings that
     /// come from `/debug/report`.
-    pub async fn to_json(&self, node: &Node, local: &HealthSource, is_root: bool) -> Value {
+    pub(crate) async fn to_json(&self, node: &Node, local: &HealthSource, is_root: bool) -> Value {
         let mut polls = self.0.lock().await;
         let age = polls.polled_at.map_or(Duration::MAX, |time| node.meter().since(time));
         if age >= POLL_INTERVAL_MIN {

@@ -20,7 +20,7 @@ use crate::raft::Node;
 /// Time for a member's readiness checks.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for a peer's response. The page waits four seconds.
-pub const PEER_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Prefixes of the series that the page shows.
 const SERIES: [&str; 10] = [
     "process_start_time_seconds",
@@ -38,7 +38,7 @@ const SERIES: [&str; 10] = [
 const SERIES_MAX: usize = 256;
 
 /// Returns the check of the local member.
-pub fn source(
+pub(crate) fn source(
     maintenance: Arc<Maintenance>,
     probe: Arc<dyn Probe>,
     node: Arc<Node>,
@@ -55,7 +55,7 @@ pub fn source(
 
 /// The content of `HealthResponse.diagnostics`: the data that `kelson explain` reads over HTTP.
 #[derive(Deserialize, Serialize)]
-pub struct Diagnostics {
+pub(crate) struct Diagnostics {
     /// `None` if the scrape timed out.
     pub metrics: Option<String>,
     pub report: MemberReport,
@@ -110,7 +110,7 @@ async fn check(maintenance: Arc<Maintenance>, probe: Arc<dyn Probe>, metrics: Ar
 
 /// Describes the member `id`, or returns `None` if there is none. `status` and `metrics` are null
 /// if the member does not respond.
-pub async fn describe(node: &Node, local: &HealthSource, id: u64) -> Option<Value> {
+pub(crate) async fn describe(node: &Node, local: &HealthSource, id: u64) -> Option<Value> {
     if id == node.status().member_id {
         return Some(to_json(local(HealthRequest::default()).await));
     }

@@ -2,7 +2,7 @@
 //! the `http` endpoints, `middleware` wraps the gRPC calls, `grpc` has one handler per etcd
 //! service, and `gateway` translates JSON to gRPC.
 
-pub mod admin_endpoints;
+pub(crate) mod admin_endpoints;
 mod debug_report;
 mod events;
 pub mod faults;
@@ -15,5 +15,5 @@ mod member_health;
 pub mod middleware;
 pub mod probe;
 mod render;
-pub mod router;
+pub(crate) mod router;
 pub mod services;

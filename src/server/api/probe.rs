@@ -77,7 +77,7 @@ pub struct ListenerHandler {
 
 impl ListenerHandler {
     /// Wraps `endpoints` for the listener with these URLs.
-    pub fn wrap(endpoints: Arc<dyn HttpHandler>, urls: &[&Url], config: &Config) -> Arc<dyn HttpHandler> {
+    pub(crate) fn wrap(endpoints: Arc<dyn HttpHandler>, urls: &[&Url], config: &Config) -> Arc<dyn HttpHandler> {
         let has_key_names = [false, true]
             .map(|is_tls| urls.iter().any(|url| url.is_tls() == is_tls && key_names::are_visible_at(url, config)));
         Arc::new(Self { endpoints, has_key_names })
@@ -147,7 +147,7 @@ impl NodeProbe {
     }
 
     /// Marks the initial corruption check as pending or done. Read checks fail while it is pending.
-    pub fn set_check_pending(&self, is_check_pending: bool) {
+    pub(crate) fn set_check_pending(&self, is_check_pending: bool) {
         self.is_check_pending.store(is_check_pending, Ordering::Release);
     }
 
@@ -265,7 +265,7 @@ impl Probe for NodeProbe {
 }
 
 /// Samples the metrics periodically for the status page's history.
-pub async fn record_history(node: Arc<Node>) -> ! {
+pub(crate) async fn record_history(node: Arc<Node>) -> ! {
     let Meter { metrics, clock, .. } = node.meter();
     loop {
         metrics.sample(clock).await;
@@ -274,7 +274,7 @@ pub async fn record_history(node: Arc<Node>) -> ! {
 }
 
 /// Registers callbacks that refresh the node's and the hub's gauges whenever metrics are read.
-pub fn register_gauges(metrics: &Metrics, node: &Arc<Node>, hub: &Arc<Hub>) {
+pub(crate) fn register_gauges(metrics: &Metrics, node: &Arc<Node>, hub: &Arc<Hub>) {
     let (node, hub): (Weak<Node>, Weak<Hub>) = (Arc::downgrade(node), Arc::downgrade(hub));
     let weak_node = node.clone();
     metrics.set_refresh(move |metrics| {

@@ -65,7 +65,7 @@ impl Input {
 }
 
 /// Returns `None` if the body is too large, too slow or incomplete.
-pub async fn read_body(mut body: Incoming) -> Option<Vec<u8>> {
+pub(crate) async fn read_body(mut body: Incoming) -> Option<Vec<u8>> {
     let reading = async {
         let mut bytes = Vec::new();
         while let Some(frame) = body.frame().await {
@@ -81,7 +81,7 @@ pub async fn read_body(mut body: Incoming) -> Option<Vec<u8>> {
 
 /// Returns `None` for a malformed request. In the response, `yaml` is null unless the value is a
 /// Kubernetes object or is masked, and `diff` is null without `previous` or with too many lines.
-pub fn respond(body: &[u8]) -> Option<String> {
+pub(crate) fn respond(body: &[u8]) -> Option<String> {
     let request: Request = serde_json::from_slice(body).ok()?;
     let key = BASE64_STANDARD.decode(request.key).ok()?;
     let renderer = Renderer::new(request.show_secrets);

@@ -19,7 +19,7 @@ use crate::api::http::path;
 use crate::tls::Encrypted;
 
 /// A boxed response future, as tonic's generated services return.
-pub type ResponseFuture = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
+pub(crate) type ResponseFuture = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
 
 /// A request handler, shared by a listener's connections.
 pub trait Handler: Send + Sync + 'static {
@@ -28,20 +28,20 @@ pub trait Handler: Send + Sync + 'static {
 }
 
 /// Serves a listener's gRPC calls.
-pub trait GrpcHandler: Send + Sync + 'static {
+pub(crate) trait GrpcHandler: Send + Sync + 'static {
     /// Calls the service named by the request's path, or responds with `Unimplemented`.
     fn call(&self, request: Request<Incoming>, remote_addr: Option<SocketAddr>) -> ResponseFuture;
 }
 
 /// Serves a listener's plain HTTP requests.
-pub trait HttpHandler: Send + Sync + 'static {
+pub(crate) trait HttpHandler: Send + Sync + 'static {
     /// Handles one request.
     fn call(&self, request: Request<Incoming>) -> ResponseFuture;
 }
 
 /// The handlers of one listener.
 #[derive(Clone)]
-pub struct Router {
+pub(crate) struct Router {
     /// `None` on an HTTP-only listener.
     pub services: Option<Arc<dyn GrpcHandler>>,
     /// `None` on a gRPC-only listener.
@@ -65,7 +65,7 @@ impl Handler for Router {
 }
 
 /// Formats a remote address as Go does, with `@` for a Unix socket.
-pub fn format_remote_addr(address: Option<SocketAddr>) -> String {
+pub(crate) fn format_remote_addr(address: Option<SocketAddr>) -> String {
     address.map_or_else(|| "@".to_owned(), |address| address.to_string())
 }
 
@@ -79,13 +79,13 @@ fn is_grpc(request: &Request<Incoming>) -> bool {
 }
 
 /// Returns the service part of a path such as `/etcdserverpb.KV/Put`.
-pub fn service_name(path: &str) -> &str {
+pub(crate) fn service_name(path: &str) -> &str {
     let Some((_, rest)) = path.split_once('/') else { return "" };
     rest.split_once('/').map_or(rest, |(service, _)| service)
 }
 
 /// Returns grpc-go's error for an unknown service, or for an unknown method if `service_exists`.
-pub fn unknown_method<B>(request: &Request<B>, service_exists: bool) -> Status {
+pub(crate) fn unknown_method<B>(request: &Request<B>, service_exists: bool) -> Status {
     // grpc-go treats a query string as part of the method name.
     let path = request.uri().path_and_query().map_or("", PathAndQuery::as_str);
     let text = match path.strip_prefix('/').and_then(|path| path.rsplit_once('/')) {

@@ -25,16 +25,16 @@ pub(super) struct Context {
     /// The peer URLs of the other members in `--initial-cluster`.
     pub contacts: Vec<Vec<String>>,
     /// True if the sender has shown a certificate that cannot be a client's.
-    pub peers_have_certificates: bool,
+    pub(crate) peers_have_certificates: bool,
     /// Digests of the cluster tokens that the members run with.
-    pub cluster_tokens: Vec<u64>,
+    pub(crate) cluster_tokens: Vec<u64>,
     /// The names of all removed members.
-    pub removed_names: Vec<String>,
+    pub(crate) removed_names: Vec<String>,
     /// The name under which the request's `former_id` ran, or empty.
-    pub former_name: String,
+    pub(crate) former_name: String,
     pub max_learners: usize,
     /// True if the request's `former_id` belongs to a removed member.
-    pub is_former_id_removed: bool,
+    pub(crate) is_former_id_removed: bool,
 }
 
 /// The reason why a sender may have a place in the cluster.
@@ -52,7 +52,7 @@ pub(super) enum Claim<'a> {
 
 impl<'a> Claim<'a> {
     /// Returns the URLs to call back and to record. Only a sender with a certificate chooses them.
-    pub fn urls(self) -> &'a [String] {
+    pub(crate) fn urls(self) -> &'a [String] {
         match self {
             Self::Member(member) => &member.peer_urls,
             Self::Replaced(member, _) => &member.peer_ur_ls,
@@ -61,7 +61,7 @@ impl<'a> Claim<'a> {
     }
 
     /// Returns the profile of the member that had this place.
-    pub fn profile(self) -> Option<&'a Profile> {
+    pub(crate) fn profile(self) -> Option<&'a Profile> {
         match self {
             Self::Member(member) => Some(&member.profile),
             Self::Replaced(_, profile) => Some(profile),

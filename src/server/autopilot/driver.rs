@@ -42,7 +42,7 @@ pub fn status(node: &Node) -> Status {
 
 /// Returns true if the autopilot may be the reason why `node` has no leader. A call that requires a
 /// leader should then wait for the new one instead of failing.
-pub fn is_transferring(node: &Node) -> bool {
+pub(crate) fn is_transferring(node: &Node) -> bool {
     node.has_recent_transfer() && local::is_enabled(node)
 }
 

@@ -23,7 +23,7 @@ const NO_QUORUM: &str = "the cluster has no leader with a quorum, so nothing is 
 const CHANGE_IN_PROGRESS: &str = "another membership change or a leader change is in progress";
 
 /// Responds to `Probe`.
-pub fn handle_probe(node: &Node, request: &ProbeRequest) -> ProbeResponse {
+pub(crate) fn handle_probe(node: &Node, request: &ProbeRequest) -> ProbeResponse {
     let (settings, status) = (&Local::of(node).settings, node.status());
     if settings.self_heal && !request.contacts.is_empty() {
         node.suggest_contacts(request.contacts.iter().take(super::CONTACTS_MAX));
@@ -72,7 +72,7 @@ async fn peers_have_certificates(node: &Node) -> bool {
 }
 
 /// Responds to the `Report` request of an authenticated member.
-pub fn handle_report(node: &Node, request: &ReportRequest) -> ReportResponse {
+pub(crate) fn handle_report(node: &Node, request: &ReportRequest) -> ReportResponse {
     if request.has_flags {
         let state = Local::of(node);
         state.observations.lock().polled_at = Some(node.meter().clock.now());
@@ -83,7 +83,7 @@ pub fn handle_report(node: &Node, request: &ReportRequest) -> ReportResponse {
 
 /// Responds to `Join`. A follower redirects instead of forwarding, so that the leader's own
 /// listener checks the sender's certificate.
-pub async fn handle_join(node: &Arc<Node>, request: JoinRequest) -> JoinResponse {
+pub(crate) async fn handle_join(node: &Arc<Node>, request: JoinRequest) -> JoinResponse {
     let response = JoinResponse { cluster_id: node.status().cluster_id, ..JoinResponse::default() };
     if let Some(leader) = node.leader_peer() {
         return JoinResponse { leader_urls: leader.urls().to_vec(), reason: CHANGE_IN_PROGRESS.to_owned(), ..response };

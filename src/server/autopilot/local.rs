@@ -86,30 +86,30 @@ impl Settings {
 #[derive(Default)]
 pub(super) struct Observations {
     pub health: BTreeMap<u64, Health>,
-    pub fsync_micros: Option<u64>,
-    pub is_low_on_space: bool,
+    pub(crate) fsync_micros: Option<u64>,
+    pub(crate) is_low_on_space: bool,
     /// The last poll by a member with flags.
-    pub polled_at: Option<Duration>,
+    pub(crate) polled_at: Option<Duration>,
     /// The last transfer because of the local disk.
-    pub disk_transfer_at: Option<Duration>,
-    pub join_refused_at: Option<Duration>,
-    pub join_refusal: String,
+    pub(crate) disk_transfer_at: Option<Duration>,
+    pub(crate) join_refused_at: Option<Duration>,
+    pub(crate) join_refusal: String,
     /// The members that are said to have exited with another history: its ID, and the time.
-    pub other_histories: BTreeMap<u64, (u64, Duration)>,
+    pub(crate) other_histories: BTreeMap<u64, (u64, Duration)>,
 }
 
 /// The autopilot state of one [`Node`].
 pub(super) struct Local {
     pub settings: Settings,
-    pub observations: Mutex<Observations>,
+    pub(crate) observations: Mutex<Observations>,
     /// Wakes the driver of a member without flags.
     pub polled: Notify,
-    pub join_slots: Arc<Semaphore>,
+    pub(crate) join_slots: Arc<Semaphore>,
 }
 
 impl Local {
     /// Returns the state of `node`, which the first call creates from `settings`.
-    pub fn get_or_init(node: &Node, settings: impl FnOnce() -> Settings) -> &Self {
+    pub(crate) fn get_or_init(node: &Node, settings: impl FnOnce() -> Settings) -> &Self {
         let state = node.autopilot.get_or_init(|| {
             Box::new(Self {
                 settings: settings(),
@@ -121,7 +121,7 @@ impl Local {
         state.downcast_ref().expect("only this function sets the autopilot state")
     }
 
-    pub fn of(node: &Node) -> &Self {
+    pub(crate) fn of(node: &Node) -> &Self {
         Self::get_or_init(node, Settings::default)
     }
 }

@@ -22,14 +22,17 @@ mod tracker;
 mod transfer_limit;
 mod view;
 
-pub use client::{Joined, Refusal, join, probe};
-pub use driver::{is_transferring, start, status};
-pub use handlers::{handle_join, handle_probe, handle_report};
+pub(crate) use client::Refusal;
+pub use client::{join, probe};
+pub(crate) use driver::is_transferring;
+pub use driver::{start, status};
+pub(crate) use handlers::{handle_join, handle_probe, handle_report};
 pub use local::{Settings, publish_profile};
-pub use profile::{Profile, token_digest};
-pub use promotion::{await_promotion, await_space, is_joining, listed_members, rejects_clients};
+pub(crate) use profile::token_digest;
+pub use promotion::{await_promotion, await_space, is_joining};
+pub(crate) use promotion::{listed_members, rejects_clients};
 pub use summary::{MemberStatus, Status};
 pub use view::Role;
 
 /// Maximum number of peer URLs accepted from a `Probe`.
-pub const CONTACTS_MAX: usize = 16;
+pub(crate) const CONTACTS_MAX: usize = 16;

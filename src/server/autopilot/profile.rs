@@ -18,13 +18,13 @@ const KEY_MASK: u64 = 0x6b65_6c73_6f6e_0002;
 #[serde(default)]
 pub struct Profile {
     /// `--replace-dead-after`, if it is set.
-    pub replace_dead_after_ms: Option<u64>,
+    pub(crate) replace_dead_after_ms: Option<u64>,
     /// See [`token_digest`].
     pub cluster_token: Option<u64>,
     /// The mount point of each of the member's directories.
     pub mounts: BTreeMap<String, String>,
     /// True for a member that took over from a lost ID and has not started yet.
-    pub is_replacement: bool,
+    pub(crate) is_replacement: bool,
 }
 
 impl Profile {
@@ -44,7 +44,7 @@ impl Profile {
 
 /// Returns a non-zero digest of `--initial-cluster-token`, or of the discovery token that replaces
 /// it.
-pub fn token_digest(config: &Config) -> u64 {
+pub(crate) fn token_digest(config: &Config) -> u64 {
     let token = if config.discovery.token.is_empty() { &config.initial_cluster_token } else { &config.discovery.token };
     digest(&SHA256, token.as_bytes()).as_ref()[..8].iter().fold(0, |number, byte| (number << 8) | u64::from(*byte)) | 1
 }

@@ -22,7 +22,7 @@ pub fn is_joining(node: &Node) -> bool {
 /// Returns true if `node` is a learner that rejects most requests, as in etcd. A spare forwards
 /// them like a follower, because it may have been a voter that clients and health probes still
 /// point at.
-pub fn rejects_clients(node: &Node) -> bool {
+pub(crate) fn rejects_clients(node: &Node) -> bool {
     node.is_learner() && {
         let settings = &Local::of(node).settings;
         !settings.spare && !settings.self_heal
@@ -48,7 +48,7 @@ pub async fn await_promotion(node: &Node) {
 
 /// Returns the members for `MemberList`. If some member has `--self-heal`, a joining member is
 /// listed as a learner. Otherwise it is listed as a voter, as in etcd.
-pub fn listed_members(node: &Node) -> Vec<pb::Member> {
+pub(crate) fn listed_members(node: &Node) -> Vec<pb::Member> {
     let mut members = node.members();
     if local::is_enabled(node) && local::view(node).reports().any(|report| report.self_heal) {
         let voters = node.established_voters();

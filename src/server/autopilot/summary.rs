@@ -49,7 +49,7 @@ pub struct MemberStatus {
     /// `--leader-priority`.
     pub leader_priority: Option<u32>,
     /// True if the member's release has no autopilot.
-    pub needs_upgrade: bool,
+    pub(crate) needs_upgrade: bool,
 }
 
 pub(super) fn summarize(view: &View, is_enabled: bool) -> Status {

@@ -47,12 +47,12 @@ pub(super) struct Tracker {
 }
 
 impl Tracker {
-    pub fn new(local_id: u64, round: Duration) -> Self {
+    pub(crate) fn new(local_id: u64, round: Duration) -> Self {
         Self { local_id, round, members: BTreeMap::new() }
     }
 
     /// Records one sample of every member, `elapsed` after the previous ones.
-    pub fn record(
+    pub(crate) fn record(
         &mut self,
         elapsed: Duration,
         voters: &BTreeSet<u64>,
@@ -106,7 +106,7 @@ pub(super) struct FsyncLatency {
 impl FsyncLatency {
     /// Takes the number and total duration of all fsyncs so far. Returns the estimate in
     /// microseconds, if there are enough recent fsyncs.
-    pub fn record(&mut self, count: u64, total_seconds: f64) -> Option<u64> {
+    pub(crate) fn record(&mut self, count: u64, total_seconds: f64) -> Option<u64> {
         if count > self.count {
             let mean_seconds = (total_seconds - self.total_seconds) / (count - self.count) as f64;
             self.means_micros.push_front((mean_seconds * 1e6).round() as u64);

@@ -27,12 +27,12 @@ pub(super) struct TransferLimit {
 }
 
 impl TransferLimit {
-    pub fn new(round: Duration) -> Self {
+    pub(crate) fn new(round: Duration) -> Self {
         Self { round, ..Self::default() }
     }
 
     /// Records the leader and term, `elapsed` after the previous call.
-    pub fn advance(&mut self, elapsed: Duration, term: u64, leader: Option<u64>) {
+    pub(crate) fn advance(&mut self, elapsed: Duration, term: u64, leader: Option<u64>) {
         let is_new_term = std::mem::replace(&mut self.term, term) != term;
         self.term_age = if is_new_term { elapsed } else { self.term_age + elapsed };
         self.backoff = self.backoff.saturating_sub(elapsed);
@@ -42,11 +42,11 @@ impl TransferLimit {
         }
     }
 
-    pub fn allows_transfer(&self) -> bool {
+    pub(crate) fn allows_transfer(&self) -> bool {
         self.backoff.is_zero() && self.term_age >= self.round * TENURE_ROUNDS
     }
 
-    pub fn record_attempt(&mut self, target: u64) {
+    pub(crate) fn record_attempt(&mut self, target: u64) {
         self.backoff = self.round * (RETRY_ROUNDS << self.attempts.min(DOUBLINGS_MAX));
         (self.target, self.attempts) = (Some(target), self.attempts.saturating_add(1));
     }

@@ -33,7 +33,7 @@ pub enum Role {
 
 impl Role {
     /// Returns the role's name in lower case.
-    pub fn as_str(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Voter => "voter",
             Self::Joining => "joining",
@@ -54,16 +54,16 @@ pub(super) struct Health {
     /// The latest report, which is kept while the member is unreachable.
     pub report: ReportResponse,
     /// True if the member's release has no autopilot.
-    pub needs_upgrade: bool,
+    pub(crate) needs_upgrade: bool,
     pub is_reachable: bool,
     /// True if the member has been reachable for long enough and has caught up.
     pub is_ready: bool,
     /// Time for which the member has been unreachable while a quorum was reachable.
-    pub down_for: Duration,
+    pub(crate) down_for: Duration,
     /// Time for which the member's disk has been much faster than the local one.
-    pub faster_for: Duration,
+    pub(crate) faster_for: Duration,
     /// Time for which the member has been behind the local one without applying anything.
-    pub stuck_for: Duration,
+    pub(crate) stuck_for: Duration,
 }
 
 /// A member of the applied membership.
@@ -75,30 +75,30 @@ pub(super) struct Member {
     pub peer_urls: Vec<String>,
     pub role: Role,
     /// True if the member has acknowledged entries to the local member's current leadership.
-    pub has_acknowledged: bool,
+    pub(crate) has_acknowledged: bool,
     pub health: Health,
     pub profile: Profile,
     /// Set if the member's data belongs to another history. 0 if that has no ID.
-    pub other_history: Option<u64>,
+    pub(crate) other_history: Option<u64>,
 }
 
 impl Member {
-    pub fn priority(&self) -> u32 {
+    pub(crate) fn priority(&self) -> u32 {
         self.health.report.leader_priority.unwrap_or(DEFAULT_PRIORITY)
     }
 
     /// Returns true unless this member reports that it cannot reach `other`. Before its first
     /// round, it reports no links.
-    pub fn reaches(&self, other: &Self) -> bool {
+    pub(crate) fn reaches(&self, other: &Self) -> bool {
         let reachable = &self.health.report.reachable;
         reachable.is_empty() || reachable.contains(&other.id)
     }
 
-    pub fn is_disk_hung(&self) -> bool {
+    pub(crate) fn is_disk_hung(&self) -> bool {
         self.health.is_reachable && self.health.report.is_disk_hung
     }
 
-    pub fn has_any_url(&self, urls: &[String]) -> bool {
+    pub(crate) fn has_any_url(&self, urls: &[String]) -> bool {
         self.peer_urls.iter().any(|url| urls.contains(url))
     }
 }
@@ -112,7 +112,7 @@ impl fmt::Display for Member {
 /// The cluster as the local member sees it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct View {
-    pub local_id: u64,
+    pub(crate) local_id: u64,
     pub leader: Option<u64>,
     /// The polling interval, which is the election timeout.
     pub round: Duration,
@@ -121,20 +121,20 @@ pub(super) struct View {
 }
 
 impl View {
-    pub fn member(&self, id: u64) -> Option<&Member> {
+    pub(crate) fn member(&self, id: u64) -> Option<&Member> {
         self.members.iter().find(|member| member.id == id)
     }
 
-    pub fn with_role(&self, role: Role) -> impl Iterator<Item = &Member> {
+    pub(crate) fn with_role(&self, role: Role) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(move |member| member.role == role)
     }
 
-    pub fn reports(&self) -> impl Iterator<Item = &ReportResponse> {
+    pub(crate) fn reports(&self) -> impl Iterator<Item = &ReportResponse> {
         self.members.iter().map(|member| &member.health.report)
     }
 
     /// Returns the number of further voters that can fail, or `None` without a quorum.
-    pub fn failure_tolerance(&self) -> Option<usize> {
+    pub(crate) fn failure_tolerance(&self) -> Option<usize> {
         let reachable = self.with_role(Role::Voter).filter(|voter| voter.health.is_reachable);
         let working =
             reachable.filter(|voter| !voter.is_disk_hung() && voter.health.stuck_for <= self.round * STUCK_ROUNDS_MAX);
@@ -143,7 +143,7 @@ impl View {
 
     /// Returns the most cautious `--replace-dead-after` that a member has set, so that the result
     /// does not depend on the leader. `None` means never.
-    pub fn grace_period(&self) -> Option<Duration> {
+    pub(crate) fn grace_period(&self) -> Option<Duration> {
         let setting =
             |member: &Member| member.health.report.replace_dead_after_ms.or(member.profile.replace_dead_after_ms);
         let values = || self.members.iter().filter_map(setting);

@@ -109,7 +109,7 @@ fn timeline_name(cluster_id: u64, unix_millis: u64) -> String {
 }
 
 /// Parses a timeline name into its cluster ID and start time. Returns `None` for any other name.
-pub fn parse_timeline(name: &str) -> Option<(u64, u64)> {
+pub(crate) fn parse_timeline(name: &str) -> Option<(u64, u64)> {
     let (cluster_id, start_millis) = name.split_once('-').filter(|(cluster_id, _)| cluster_id.len() == 16)?;
     Some((u64::from_str_radix(cluster_id, 16).ok()?, timestamp::parse_compact(start_millis)?))
 }
@@ -143,12 +143,12 @@ impl Segment {
 
     /// Appends the last entry's term to a segment name, so that a member can identify that entry
     /// even if it cannot decrypt the segment.
-    pub fn with_term(name: &str, term: u64) -> String {
+    pub(crate) fn with_term(name: &str, term: u64) -> String {
         format!("{name}-t{term}")
     }
 
     /// Returns the last entry's term, if the name includes it.
-    pub fn term(&self) -> Option<u64> {
+    pub(crate) fn term(&self) -> Option<u64> {
         self.name.rsplit_once("-t")?.1.parse().ok()
     }
 
@@ -179,7 +179,7 @@ impl Timeline {
     }
 
     /// Returns the index from which the segments have no gap, or 0 if there are no segments.
-    pub fn contiguous_from(&self) -> u64 {
+    pub(crate) fn contiguous_from(&self) -> u64 {
         let mut from = self.segments.first().map_or(0, |first| first.first);
         let mut reached = from;
         // The segments of two leaders may overlap, and one may contain another.
@@ -290,7 +290,7 @@ impl Catalog {
     }
 
     /// Builds a catalog from a listing sorted by name. Ignores objects that are not backups.
-    pub fn from_objects(items: &[ObjectInfo]) -> Self {
+    pub(crate) fn from_objects(items: &[ObjectInfo]) -> Self {
         let mut timelines: Vec<(u64, Timeline)> = Vec::new();
         for item in items {
             let name = item.name.split('/').next().unwrap_or_default();
@@ -319,24 +319,24 @@ impl Catalog {
 
     /// Restricts the catalog to one timeline.
     #[must_use]
-    pub fn restrict_to(mut self, timeline: &str) -> Self {
+    pub(crate) fn restrict_to(mut self, timeline: &str) -> Self {
         self.timelines.retain(|candidate| candidate.name == timeline);
         self
     }
 
     /// Returns the newest timeline of a cluster.
-    pub fn newest(&self, cluster_id: u64) -> Option<&Timeline> {
+    pub(crate) fn newest(&self, cluster_id: u64) -> Option<&Timeline> {
         self.timelines.iter().rfind(|timeline| timeline.cluster_id == cluster_id)
     }
 
     /// Returns the name of a timeline that a cluster with another ID wrote.
-    pub fn foreign_timeline(&self, cluster_id: u64) -> Option<String> {
+    pub(crate) fn foreign_timeline(&self, cluster_id: u64) -> Option<String> {
         self.timelines.iter().find(|timeline| timeline.cluster_id != cluster_id).map(|timeline| timeline.name.clone())
     }
 
     /// Returns the name for a timeline that starts now. The name sorts after the cluster's other
     /// timelines, even if a clock was ahead when they started.
-    pub fn next_timeline_name(&self, cluster_id: u64, unix_millis: u64) -> String {
+    pub(crate) fn next_timeline_name(&self, cluster_id: u64, unix_millis: u64) -> String {
         let last = self.newest(cluster_id).and_then(|newest| parse_timeline(&newest.name));
         timeline_name(cluster_id, last.map_or(unix_millis, |(_, start_millis)| unix_millis.max(start_millis + 1)))
     }
@@ -386,7 +386,7 @@ impl Catalog {
     }
 
     /// Describes the restorable revisions and times, for error messages.
-    pub fn describe_coverage(&self) -> String {
+    pub(crate) fn describe_coverage(&self) -> String {
         let spans = self.timelines.iter().filter_map(|timeline| {
             let first = timeline.bases.first()?;
             let (from, to) = (timestamp::format(first.unix_millis), timestamp::format(timeline.end_unix_millis()));
@@ -401,7 +401,7 @@ impl Catalog {
     /// The uploader always retains as many base backups as fit in the retention period, regardless
     /// of age. Otherwise a clock that is ahead, or a long outage, would expire nearly all of them
     /// at once.
-    pub fn nth_newest_base_time(&self, cluster_id: u64, count: usize) -> u64 {
+    pub(crate) fn nth_newest_base_time(&self, cluster_id: u64, count: usize) -> u64 {
         let own = self.timelines.iter().filter(|timeline| timeline.cluster_id == cluster_id);
         let mut times: Vec<u64> = own.flat_map(|timeline| &timeline.bases).map(|base| base.unix_millis).collect();
         times.sort_unstable();
@@ -416,7 +416,7 @@ impl Catalog {
     ///
     /// All other timestamps are corrected against the last one. If that came from a clock that is
     /// behind, every object would look expired by a correct clock.
-    pub fn retention_now(&self, timeline: &str, unix_millis: u64) -> u64 {
+    pub(crate) fn retention_now(&self, timeline: &str, unix_millis: u64) -> u64 {
         let own = self.timelines.iter().find(|own| own.name == timeline);
         own.map_or(unix_millis, |own| own.end_unix_millis().min(unix_millis))
     }
@@ -433,7 +433,7 @@ impl Catalog {
     }
 
     /// Returns the base backup from which a restore to `since_unix_millis` starts.
-    pub fn anchor(&self, timeline: &str, since_unix_millis: u64) -> Option<&BaseBackup> {
+    pub(crate) fn anchor(&self, timeline: &str, since_unix_millis: u64) -> Option<&BaseBackup> {
         let mut bases = self.lineage(timeline).into_iter().flat_map(|timeline| &timeline.bases);
         bases.rfind(|base| base.unix_millis <= since_unix_millis)
     }
@@ -441,7 +441,7 @@ impl Catalog {
     /// Returns the cluster's objects that no restore point from `since_unix_millis` onward needs,
     /// provided that the [anchor](Catalog::anchor) is intact. Never includes the newest backup.
     /// `timeline` is the timeline that the cluster currently writes.
-    pub fn expired_objects(&self, timeline: &str, since_unix_millis: u64) -> Vec<&str> {
+    pub(crate) fn expired_objects(&self, timeline: &str, since_unix_millis: u64) -> Vec<&str> {
         let Some(anchor) = self.anchor(timeline, since_unix_millis) else { return Vec::new() };
         let mut expired = Vec::new();
         for timeline @ Timeline { bases, segments, .. } in self.lineage(timeline) {

@@ -30,7 +30,7 @@ const SEGMENTS_PER_READER_MIN: usize = 32;
 const CONCURRENT_SEGMENT_BYTES_MAX: u64 = 256 << 10;
 
 /// The chain that the uploader expects.
-pub struct Chain {
+pub(crate) struct Chain {
     /// Name of the timeline.
     pub timeline: String,
     /// The base backup at which the chain starts.
@@ -38,14 +38,14 @@ pub struct Chain {
     /// Index of the last uploaded entry.
     pub last_index: u64,
     /// Segments uploaded since the previous check. A listing may not show them yet.
-    pub uploaded: Vec<String>,
+    pub(crate) uploaded: Vec<String>,
     /// Interval between base backups.
     pub interval: Duration,
 }
 
 /// The memory of earlier checks of one chain.
 #[derive(Default)]
-pub struct ChainChecker {
+pub(crate) struct ChainChecker {
     /// The sizes of the segments that were read and found intact.
     intact: BTreeMap<String, u64>,
     /// The segment that was last reread.
@@ -65,7 +65,7 @@ struct IntactBase {
 
 impl ChainChecker {
     /// Creates a checker for a base backup that this member has just uploaded and read back.
-    pub fn after_upload(base: &BaseBackup, receipt: Option<String>) -> Self {
+    pub(crate) fn after_upload(base: &BaseBackup, receipt: Option<String>) -> Self {
         Self { base: Some(IntactBase { bytes: base.bytes, receipt, age: Duration::ZERO }), ..Self::default() }
     }
 
@@ -75,7 +75,7 @@ impl ChainChecker {
     /// # Errors
     /// Fails if the store is unavailable, or omits an object that was already checked. A restore
     /// would not find that object.
-    pub fn list(&self, store: &dyn BackupStore, chain: &Chain) -> io::Result<Catalog> {
+    pub(crate) fn list(&self, store: &dyn BackupStore, chain: &Chain) -> io::Result<Catalog> {
         let mut sizes: BTreeMap<_, _> = store.list()?.into_iter().map(|item| (item.name, item.bytes)).collect();
         for name in [&chain.base.name].into_iter().chain(self.intact.keys()).chain(&chain.uploaded) {
             if sizes.contains_key(name) {
@@ -98,7 +98,7 @@ impl ChainChecker {
     ///
     /// # Errors
     /// Names the object that is missing, corrupt or unavailable.
-    pub fn check(
+    pub(crate) fn check(
         &mut self,
         store: &EncryptedStore,
         catalog: &Catalog,

@@ -12,7 +12,7 @@ pub(super) struct Checksum {
 
 impl Checksum {
     /// Reads `content` to its end.
-    pub fn of(mut content: impl Read) -> io::Result<Self> {
+    pub(crate) fn of(mut content: impl Read) -> io::Result<Self> {
         let mut checksum = Self::default();
         io::copy(&mut content, &mut checksum)?;
         Ok(checksum)

@@ -13,7 +13,7 @@ use super::store::{BackupStore, ObjectInfo};
 
 /// Encrypts new objects if there is a current key. Reads both encrypted and unencrypted objects.
 /// [`BackupStore::reader`] also decompresses a base backup.
-pub struct EncryptedStore {
+pub(crate) struct EncryptedStore {
     inner: Arc<dyn BackupStore>,
     cipher: Option<Cipher>,
     is_current_key_required: bool,
@@ -26,7 +26,7 @@ struct MissingKey(String);
 
 /// Returns true if an object could not be read because its encryption key is not available. A
 /// KMS reports a revoked key and an outage alike, so both count.
-pub fn is_key_error(error: &io::Error) -> bool {
+pub(crate) fn is_key_error(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|cause| cause.is::<MissingKey>())
 }
 
@@ -42,7 +42,7 @@ fn decryption_error(name: &str, error: &io::Error) -> io::Error {
 impl EncryptedStore {
     /// Wraps `inner`. Without a cipher, reading an encrypted object fails with an error that names
     /// the missing key.
-    pub fn new(inner: Arc<dyn BackupStore>, cipher: Option<Cipher>) -> Self {
+    pub(crate) fn new(inner: Arc<dyn BackupStore>, cipher: Option<Cipher>) -> Self {
         Self { inner, cipher, is_current_key_required: false }
     }
 

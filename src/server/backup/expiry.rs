@@ -29,7 +29,12 @@ const SUPERSEDING_AGE_MILLIS: u64 = 24 * 3600 * 1000;
 ///
 /// # Errors
 /// Fails if the store is unavailable, or no intact anchor is found.
-pub fn remove_expired(store: &EncryptedStore, timeline: &str, options: &Backup, unix_millis: u64) -> io::Result<()> {
+pub(crate) fn remove_expired(
+    store: &EncryptedStore,
+    timeline: &str,
+    options: &Backup,
+    unix_millis: u64,
+) -> io::Result<()> {
     let Some((cluster_id, start_millis)) = parse_timeline(timeline) else { return Ok(()) };
     let mut catalog = Catalog::read(store)?;
     let [retention, interval] = [options.retention, options.interval].map(|time| time.as_millis());

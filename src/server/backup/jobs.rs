@@ -46,7 +46,7 @@ pub(super) struct UploadContext {
 pub(super) struct UploadedBase {
     pub base: BaseBackup,
     /// Name of its receipt, in an object store.
-    pub receipt: Option<String>,
+    pub(crate) receipt: Option<String>,
     /// The result of the expiry that followed.
     pub expiry: io::Result<()>,
 }
@@ -60,18 +60,18 @@ pub(super) struct Progress {
     /// Last known revision of the uploaded entries.
     pub revision: i64,
     /// Index from which the segments have no gap. A usable base backup must reach this index.
-    pub contiguous_from: u64,
+    pub(crate) contiguous_from: u64,
     /// The latest usable base backup.
     pub base: Option<BaseBackup>,
     /// Segments uploaded since the last chain check started.
-    pub uploaded: Vec<String>,
+    pub(crate) uploaded: Vec<String>,
     /// False until the first segment of a new timeline is uploaded.
-    pub has_segments: bool,
+    pub(crate) has_segments: bool,
     /// Number of segments after `base` that an earlier leader uploaded, and their total size.
-    pub inherited_segments: u64,
-    pub inherited_bytes: u64,
+    pub(crate) inherited_segments: u64,
+    pub(crate) inherited_bytes: u64,
     /// A timeline with another cluster ID, which keeps restores from choosing this one.
-    pub foreign_timeline: Option<String>,
+    pub(crate) foreign_timeline: Option<String>,
     /// Failed attempts to upload the next segment.
     failures: u64,
 }
@@ -103,7 +103,7 @@ impl Progress {
 
 impl UploadContext {
     /// Creates a context that encrypts with the member's keys.
-    pub fn new(node: Arc<Node>, store: Arc<dyn BackupStore>, config: &Config) -> Self {
+    pub(crate) fn new(node: Arc<Node>, store: Arc<dyn BackupStore>, config: &Config) -> Self {
         let has_key = config.encryption.key_file.is_some() || !config.encryption.kms.is_empty();
         let may_compress = !has_key || config.compresses_encrypted;
         Self {
@@ -118,13 +118,13 @@ impl UploadContext {
     }
 
     /// Fails if the backup volume is not mounted.
-    pub fn check_volume(&self) -> io::Result<()> {
+    pub(crate) fn check_volume(&self) -> io::Result<()> {
         self.volume.as_ref().map_or(Ok(()), |volume| volume.check(self.node.storage().snapshots.dir()))
     }
 
     /// Resumes the cluster's newest timeline or starts a new one. Returns `None` while there is
     /// nothing to back up, or while this member still applies the previous leader's entries.
-    pub fn open_timeline(&self) -> io::Result<Option<Progress>> {
+    pub(crate) fn open_timeline(&self) -> io::Result<Option<Progress>> {
         let (now, status) = (self.source.time_mark(), self.node.status());
         if now.index == 0 || self.source.applied_term() < status.term {
             return Ok(None);
@@ -153,7 +153,7 @@ impl UploadContext {
     }
 
     /// Returns the position at which to continue `timeline`, if it holds this member's history.
-    pub fn resume(&self, timeline: &Timeline) -> io::Result<Option<Progress>> {
+    pub(crate) fn resume(&self, timeline: &Timeline) -> io::Result<Option<Progress>> {
         let corrupt = |reason: String| io::Error::new(io::ErrorKind::InvalidData, reason);
         let is_loss = |error: &io::Error| {
             !is_key_error(error) && matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::NotFound)
@@ -215,7 +215,12 @@ impl UploadContext {
 
     /// Uploads all entries up to the last time mark. Stops early if this member loses leadership,
     /// unless the upload `is_final`, because there may be no successor.
-    pub fn upload_segments(&self, progress: &mut Progress, marks: &[TimeMark], is_final: bool) -> io::Result<()> {
+    pub(crate) fn upload_segments(
+        &self,
+        progress: &mut Progress,
+        marks: &[TimeMark],
+        is_final: bool,
+    ) -> io::Result<()> {
         self.check_volume()?;
         let last = marks.last().map_or(0, |mark| mark.index);
         while progress.next_index <= last && (is_final || self.node.is_leader()) {
@@ -270,7 +275,7 @@ impl UploadContext {
     }
 
     /// Writes, verifies and commits a base backup, then removes expired objects.
-    pub fn upload_base(&self, timeline: &str) -> io::Result<UploadedBase> {
+    pub(crate) fn upload_base(&self, timeline: &str) -> io::Result<UploadedBase> {
         self.check_volume()?;
         let CapturedBase { index, mark, bytes, mut content } = self.source.capture_base()?;
         let TimeMark { revision, unix_millis, .. } = mark;
@@ -291,7 +296,7 @@ impl UploadContext {
     }
 
     /// Removes the objects that are past their retention period.
-    pub fn expire(&self, timeline: &str) -> io::Result<()> {
+    pub(crate) fn expire(&self, timeline: &str) -> io::Result<()> {
         remove_expired(&self.store, timeline, &self.options, self.node.meter().clock.unix_millis())
     }
 }

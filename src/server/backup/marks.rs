@@ -10,7 +10,7 @@ const MARKS_MAX: usize = 4096;
 
 /// The recent time marks of one member.
 #[derive(Default)]
-pub struct TimeMarks {
+pub(crate) struct TimeMarks {
     /// Oldest first.
     marks: Vec<TimeMark>,
     /// The applied index at the last mark.
@@ -19,7 +19,7 @@ pub struct TimeMarks {
 
 impl TimeMarks {
     /// Adds a mark if commands were applied since the last one.
-    pub async fn record(&mut self, source: &BackupSource) {
+    pub(crate) async fn record(&mut self, source: &BackupSource) {
         let (applied_index, source) = (source.applied_index(), source.clone());
         if applied_index == self.applied_index {
             return;
@@ -36,7 +36,7 @@ impl TimeMarks {
     }
 
     /// Returns the marks of the entries from `index` on.
-    pub fn since(&self, index: u64) -> &[TimeMark] {
+    pub(crate) fn since(&self, index: u64) -> &[TimeMark] {
         &self.marks[self.marks.partition_point(|mark| mark.index < index)..]
     }
 }

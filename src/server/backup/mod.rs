@@ -47,7 +47,7 @@ use read::{OnRetry, RETRY_TIMEOUT, RetryingStore};
 use restore::RestoredState;
 use store::{BackupStore, DirectoryStore};
 
-pub use encrypted::EncryptedStore;
+pub(crate) use encrypted::EncryptedStore;
 pub use restore_point::parse_at;
 pub use uploader::{Shutdown, run};
 
@@ -58,7 +58,7 @@ const INTERVALS_MAX: u64 = 2;
 ///
 /// # Errors
 /// Fails if `--backup-url` is invalid or the environment lacks a required setting.
-pub fn configured_store(config: &Config) -> Result<Option<Arc<dyn BackupStore>>, String> {
+pub(crate) fn configured_store(config: &Config) -> Result<Option<Arc<dyn BackupStore>>, String> {
     let Backup { dir, url, .. } = &config.backup;
     // The member would see no backups there, and create an empty cluster.
     let last_part = dir.as_deref().unwrap_or(Path::new(url)).file_name().and_then(|name| name.to_str());
@@ -198,7 +198,7 @@ impl BackupStatus {
 
     /// Returns a description of the problem if backups are failing or the last one is too old. Only
     /// the leader has this information.
-    pub fn problem(&self, now_unix_millis: u64) -> Option<String> {
+    pub(crate) fn problem(&self, now_unix_millis: u64) -> Option<String> {
         let state = self.state.lock();
         if let Some(last_error) = &state.last_error {
             return Some(last_error.clone());
@@ -212,7 +212,7 @@ impl BackupStatus {
     /// # Errors
     /// Returns the [problem](BackupStatus::problem), if any. On the leader, having no backup yet is
     /// also an error.
-    pub fn report(&self, is_leader: bool, now_unix_millis: u64) -> Result<String, String> {
+    pub(crate) fn report(&self, is_leader: bool, now_unix_millis: u64) -> Result<String, String> {
         if let Some(problem) = self.problem(now_unix_millis) {
             return Err(problem);
         }

@@ -16,10 +16,10 @@ use super::EncryptedStore;
 use super::store::BackupStore;
 
 /// The content for a base backup that was read with any of the member's keys.
-pub const UNKNOWN_KEY: &str = "unknown";
+pub(crate) const UNKNOWN_KEY: &str = "unknown";
 
 /// Returns the content for a base backup that has the store's current key.
-pub fn current_key(store: &EncryptedStore) -> String {
+pub(crate) fn current_key(store: &EncryptedStore) -> String {
     store.key_name().map_or_else(|| "plain".to_owned(), |name| format!("key {name}"))
 }
 
@@ -30,20 +30,20 @@ fn stem(base_name: &str) -> String {
 
 /// Returns the name of the receipt for the present content of a base backup, or `None` if the store
 /// keeps no checksums.
-pub fn name(store: &EncryptedStore, base_name: &str) -> io::Result<Option<String>> {
+pub(crate) fn name(store: &EncryptedStore, base_name: &str) -> io::Result<Option<String>> {
     let fingerprint = store.fingerprint(base_name)?;
     Ok(fingerprint.map(|text| format!("{}-{:08x}", stem(base_name), crc32fast::hash(text.as_bytes()))))
 }
 
 /// Stores a receipt, best effort.
-pub fn write(store: &EncryptedStore, name: &str, key: &str) {
+pub(crate) fn write(store: &EncryptedStore, name: &str, key: &str) {
     if let Err(error) = store.put(name, key.as_bytes()) {
         tracing::info!(%error, "backup: failed to store a receipt; the base backup may be downloaded again");
     }
 }
 
 /// Returns the receipts among `names` whose base backups are not among them.
-pub fn orphans<'a>(names: &[&'a str]) -> Vec<&'a str> {
+pub(crate) fn orphans<'a>(names: &[&'a str]) -> Vec<&'a str> {
     let stems: BTreeSet<_> = names.iter().filter(|name| name.contains("/base-")).map(|name| stem(name)).collect();
     let is_crc = |text: &str| text.len() == 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let is_orphan = |name: &&str| {

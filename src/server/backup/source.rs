@@ -58,7 +58,7 @@ impl BackupSource {
 
     /// Returns the current time mark. Blocks while an entry is being applied, so it must not be
     /// called on a runtime thread.
-    pub fn time_mark(&self) -> TimeMark {
+    pub(crate) fn time_mark(&self) -> TimeMark {
         let applied_state = self.storage.state.applied_state.lock();
         self.time_mark_of(&applied_state, self.storage.state.store.revision())
     }
@@ -69,12 +69,12 @@ impl BackupSource {
     }
 
     /// Returns the index of the last applied entry of any kind. Never blocks.
-    pub fn applied_index(&self) -> u64 {
+    pub(crate) fn applied_index(&self) -> u64 {
         self.storage.state.applied_index()
     }
 
     /// Returns the term of the last applied entry. Blocks like [`BackupSource::time_mark`].
-    pub fn applied_term(&self) -> u64 {
+    pub(crate) fn applied_term(&self) -> u64 {
         self.storage.state.applied_state.lock().log_id.map_or(0, |id| id.leader_id.term)
     }
 
@@ -107,7 +107,7 @@ impl BackupSource {
     ///
     /// # Errors
     /// Fails if `start` has been purged, and on I/O errors.
-    pub fn applied_entries(&self, start: u64, end: u64, bytes_max: usize) -> Result<Vec<LogEntry>, wal::Error> {
+    pub(crate) fn applied_entries(&self, start: u64, end: u64, bytes_max: usize) -> Result<Vec<LogEntry>, wal::Error> {
         let end = end.min(self.applied_index());
         if start > end { Ok(Vec::new()) } else { self.storage.wal.read(start, end + 1, bytes_max) }
     }
@@ -125,7 +125,7 @@ fn check_may_continue(storage: &Storage) -> io::Result<()> {
 
 /// Returns true if `entry` holds commands. Such an entry is unique even across clusters, because it
 /// carries its proposer's random session ID.
-pub fn has_commands(entry: &LogEntry) -> bool {
+pub(crate) fn has_commands(entry: &LogEntry) -> bool {
     is_proposal(entry)
 }
 

@@ -27,7 +27,7 @@ pub fn format(unix_millis: u64) -> String {
 }
 
 /// Formats a time for file names: `20261219T010733.123Z`.
-pub fn format_compact(unix_millis: u64) -> String {
+pub(crate) fn format_compact(unix_millis: u64) -> String {
     format_as(unix_millis, &COMPACT)
 }
 
@@ -37,7 +37,7 @@ fn format_as(unix_millis: u64, layout: &OwnedFormatItem) -> String {
 }
 
 /// Parses the output of [`format_compact`].
-pub fn parse_compact(text: &str) -> Option<u64> {
+pub(crate) fn parse_compact(text: &str) -> Option<u64> {
     let at = PrimitiveDateTime::parse(text, &*COMPACT).ok()?;
     to_unix_millis(at.assume_utc()).filter(|millis| format_compact(*millis) == text)
 }
@@ -56,7 +56,7 @@ pub fn parse(text: &str) -> Option<u64> {
 }
 
 /// For a date or time without a zone, returns how to write it as UTC and as local time.
-pub fn readings(text: &str) -> Option<[String; 2]> {
+pub(crate) fn readings(text: &str) -> Option<[String; 2]> {
     let (at, "") = split_zone(text)? else { return None };
     let utc = format(to_unix_millis(at.assume_utc())?);
     // The second look-up corrects the first near a change of daylight saving time.

@@ -38,7 +38,7 @@ struct Volume {
 ///
 /// # Errors
 /// Fails if the store rejects the request, as for a misspelt name. An outage proves nothing.
-pub async fn check_new_bucket(config: &Config, store: &Arc<dyn BackupStore>) -> Result<(), String> {
+pub(crate) async fn check_new_bucket(config: &Config, store: &Arc<dyn BackupStore>) -> Result<(), String> {
     let Some(data_dir) = config.data_dir.as_ref().filter(|_| config.backup.local_dir().is_none()) else {
         return Ok(());
     };
@@ -71,7 +71,7 @@ fn read_record(path: &Path) -> io::Result<Option<Volume>> {
 }
 
 /// Compares the volume of the backup directory with the recorded one.
-pub struct VolumeGuard {
+pub(crate) struct VolumeGuard {
     dir: PathBuf,
     record: PathBuf,
     /// True after a failure to write the record was logged. The lock also serializes the writes.
@@ -80,14 +80,14 @@ pub struct VolumeGuard {
 
 impl VolumeGuard {
     /// Returns `None` unless the member has both a data directory and a backup directory.
-    pub fn new(config: &Config) -> Option<Self> {
+    pub(crate) fn new(config: &Config) -> Option<Self> {
         let dir = config.backup.local_dir()?;
         let record = config.data_dir.as_ref()?.join(RECORD);
         Some(Self { dir: dir.components().collect(), record, has_warned: Mutex::new(false) })
     }
 
     /// Returns true if this member has never used the directory. Does not open that directory.
-    pub fn is_first_use(&self) -> bool {
+    pub(crate) fn is_first_use(&self) -> bool {
         let dir = std::path::absolute(&self.dir).unwrap_or_default().display().to_string();
         read_record(&self.record).is_ok_and(|recorded| recorded.is_none_or(|recorded| recorded.dir != dir))
     }
@@ -96,7 +96,7 @@ impl VolumeGuard {
     ///
     /// # Errors
     /// Fails if the recorded volume is gone, or the record is unreadable.
-    pub fn check(&self, files: &DataFiles) -> io::Result<()> {
+    pub(crate) fn check(&self, files: &DataFiles) -> io::Result<()> {
         // Reading the directory comes first, because it triggers an automount.
         let has_backups = self.has_backups();
         // The store reports a path that cannot be resolved.

@@ -52,7 +52,7 @@ pub fn reject_rolled_back(disk: &dyn Disk, data_dir: &Path) -> Result<(), Error>
 ///
 /// # Errors
 /// [`Error::Recovery`] if the marker exists, or an I/O error.
-pub fn reject_second_cluster(config: &Config, disk: &dyn Disk) -> Result<(), Error> {
+pub(crate) fn reject_second_cluster(config: &Config, disk: &dyn Disk) -> Result<(), Error> {
     let Some(dir) = &config.data_dir else { return Ok(()) };
     let Some(evidence) = read_evidence(disk, &dir.join(SECOND_CLUSTER_FILE))? else { return Ok(()) };
     Err(Error::Recovery(format!(
@@ -120,7 +120,7 @@ pub async fn reject_other_history(config: &Config, disk: &dyn Disk, dial: &Arc<d
 ///
 /// # Errors
 /// [`Error::Recovery`].
-pub async fn reject_outdated_peers(config: &Config, dial: &Arc<dyn Dial>) -> Result<(), Error> {
+pub(crate) async fn reject_outdated_peers(config: &Config, dial: &Arc<dyn Dial>) -> Result<(), Error> {
     let (own_urls, timeout) = (url_strings(&config.initial_advertise_peer_urls), response_timeout(&**dial));
     let find_outdated = async |urls: Vec<String>| {
         let list = fetch_members(dial.clone(), urls.clone(), false, timeout).await.ok()?;
@@ -145,7 +145,7 @@ pub async fn reject_outdated_peers(config: &Config, dial: &Arc<dyn Dial>) -> Res
 ///
 /// # Errors
 /// [`Error::Recovery`].
-pub fn reject_split_restore(config: &Config, opened: &MemberStorage) -> Result<(), Error> {
+pub(crate) fn reject_split_restore(config: &Config, opened: &MemberStorage) -> Result<(), Error> {
     let members: Vec<_> = opened.applied_state.membership.nodes().collect();
     let own_urls = url_strings(&config.initial_advertise_peer_urls);
     let is_unnamed = matches!(members[..], [(_, only)] if !only.peer_urls.iter().any(|url| own_urls.contains(url)));
@@ -165,7 +165,11 @@ pub fn reject_split_restore(config: &Config, opened: &MemberStorage) -> Result<(
 ///
 /// # Errors
 /// [`Error::Recovery`].
-pub async fn reject_missing_key(config: &Config, opened: &MemberStorage, dial: &Arc<dyn Dial>) -> Result<(), Error> {
+pub(crate) async fn reject_missing_key(
+    config: &Config,
+    opened: &MemberStorage,
+    dial: &Arc<dyn Dial>,
+) -> Result<(), Error> {
     let ids = opened.data_dir.as_ref().filter(|_| config.encryption == Encryption::default()).map(load_ids);
     let Some((me, cluster_id)) = ids.transpose()?.flatten() else { return Ok(()) };
     let (membership, timeout) = (&opened.applied_state.membership, response_timeout(&**dial));

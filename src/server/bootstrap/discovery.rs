@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 ///
 /// # Errors
 /// [`Error::Discovery`] if no members are found, or this member is not among them.
-pub async fn discover_members(config: &mut Config) -> Result<(), Error> {
+pub(crate) async fn discover_members(config: &mut Config) -> Result<(), Error> {
     let discovered =
         if config.discovery.srv.is_empty() { discover_by_service(config).await } else { discover_by_srv(config).await };
     let members = discovered.map_err(Error::Discovery)?;
@@ -145,7 +145,7 @@ fn parse_registrations<'a>(values: impl Iterator<Item = &'a str>) -> Result<Memb
 ///
 /// # Errors
 /// [`Error::Discovery`] if one of them is invalid.
-pub fn check_settings(config: &Config) -> Result<(), Error> {
+pub(crate) fn check_settings(config: &Config) -> Result<(), Error> {
     etcd_client::endpoints(config, FLAG_PREFIX).map(drop).map_err(Error::Discovery)
 }
 

@@ -59,7 +59,7 @@ pub(super) struct EtcdClient {
 }
 
 impl EtcdClient {
-    pub fn new(config: &Config, flag_prefix: &str) -> Result<Self, String> {
+    pub(crate) fn new(config: &Config, flag_prefix: &str) -> Result<Self, String> {
         let discovery = &config.discovery;
         let channel = |ServiceEndpoint { url, dialer }| {
             let connector = tower::service_fn(move |_: http::Uri| {
@@ -85,7 +85,7 @@ impl EtcdClient {
     }
 
     /// Reads one key, or all keys with that prefix. Returns key-value pairs in creation order.
-    pub async fn get(&self, key: &str, is_prefix: bool) -> Vec<(String, String)> {
+    pub(crate) async fn get(&self, key: &str, is_prefix: bool) -> Vec<(String, String)> {
         let mut range_end = key.as_bytes().to_vec();
         if let Some(last) = range_end.last_mut() {
             *last += 1;
@@ -106,7 +106,7 @@ impl EtcdClient {
     }
 
     /// Writes one key.
-    pub async fn put(&self, key: &str, value: &str) {
+    pub(crate) async fn put(&self, key: &str, value: &str) {
         let request =
             pb::PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..pb::PutRequest::default() };
         self.call_with_retry(|mut client, token| {
@@ -118,7 +118,7 @@ impl EtcdClient {
 
     /// Saves a current snapshot from the first endpoint that sends one. The caller verifies its hash.
     /// Unless `disk` encrypts, a member that encrypts its data refuses.
-    pub async fn save_snapshot(&self, disk: &dyn Disk, path: &Path, is_encrypted: bool) -> Result<(), String> {
+    pub(crate) async fn save_snapshot(&self, disk: &dyn Disk, path: &Path, is_encrypted: bool) -> Result<(), String> {
         let mut failures = Vec::new();
         for channel in &self.channels {
             match self.download(channel, disk, path, is_encrypted).await {

@@ -26,7 +26,7 @@ const NOT_IMPORTED: &str = "kelson's data did not come from etcd's files, so a r
 ///
 /// # Errors
 /// [`Error::TwoStores`] if they do not match, or an I/O error.
-pub fn check(dir: &DataDir) -> Result<(), Error> {
+pub(crate) fn check(dir: &DataDir) -> Result<(), Error> {
     let Some(etcd) = dir.unrecorded_etcd()? else { return Ok(()) };
     let reject = |reason: &str| Err(dir.two_stores_error(reason.to_owned()));
     let unreadable = |source| Error::Io { what: "read", path: dir.state_dir(), source };

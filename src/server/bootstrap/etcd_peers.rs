@@ -27,7 +27,7 @@ pub(super) async fn find<'a>(peers: &[&'a [Url]], dial: &dyn Dial) -> Option<&'a
 }
 
 /// Warns periodically if one of `peers` runs etcd. Runs until it is dropped.
-pub async fn log_while_waiting(peers: Vec<&[Url]>, dial: &dyn Dial) -> ! {
+pub(crate) async fn log_while_waiting(peers: Vec<&[Url]>, dial: &dyn Dial) -> ! {
     loop {
         tokio::time::sleep(INTERVAL).await;
         if let Some(url) = find(&peers, dial).await {

@@ -38,7 +38,7 @@ struct Record {
 ///
 /// # Errors
 /// Fails if the data directory is in use or cannot be written.
-pub fn save(config: &Config) -> Result<(), Error> {
+pub(crate) fn save(config: &Config) -> Result<(), Error> {
     let Some(dir) = config.data_dir.as_ref().filter(|_| has_peers(config)) else { return Ok(()) };
     let record = Record {
         format: FORMAT,
@@ -55,7 +55,7 @@ pub fn save(config: &Config) -> Result<(), Error> {
 ///
 /// # Errors
 /// [`Error::Recovery`] if the record is needed and unreadable.
-pub fn resume(config: &mut Config) -> Result<bool, Error> {
+pub(crate) fn resume(config: &mut Config) -> Result<bool, Error> {
     let Some(path) = config.data_dir.as_ref().map(|dir| dir.join(FILE)) else { return Ok(false) };
     if config.force_new_cluster || has_peers(config) && !lists_recorded_members(config) {
         return Ok(false);
@@ -80,7 +80,7 @@ pub fn resume(config: &mut Config) -> Result<bool, Error> {
 ///
 /// # Errors
 /// Fails on an I/O error.
-pub async fn finish(dir: &DataDir, wal: &Wal) -> io::Result<()> {
+pub(crate) async fn finish(dir: &DataDir, wal: &Wal) -> io::Result<()> {
     if !dir.disk().exists(&dir.root().join(FILE))? {
         return Ok(());
     }

@@ -29,7 +29,7 @@ use crate::raft::transport::{Dial, fetch_members, first_response_timeout};
 /// Removes `--force-new-cluster` from `config` if the data directory has used it, so that it changes
 /// nothing. Returns true if it did. The caller must then skip [`apply_if_requested`], which would take
 /// the flag for withdrawn and allow it again.
-pub fn drop_used_flag(config: &mut Config) -> bool {
+pub(crate) fn drop_used_flag(config: &mut Config) -> bool {
     let is_used =
         config.force_new_cluster && config.data_dir.as_ref().is_some_and(|dir| DataDir::was_forced(&RealDisk, dir));
     if is_used {

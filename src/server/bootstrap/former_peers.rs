@@ -50,7 +50,7 @@ pub(super) fn listen_time(config: &Config) -> Duration {
 ///
 /// # Errors
 /// Fails if a port cannot be bound.
-pub async fn listen_before_bootstrap(
+pub(crate) async fn listen_before_bootstrap(
     config: &Arc<Config>,
     transports: &Transports,
     dial: &Arc<dyn Dial>,
@@ -68,7 +68,10 @@ pub async fn listen_before_bootstrap(
 ///
 /// # Errors
 /// Fails on an I/O error, or if a port cannot be bound.
-pub async fn listen_after_restore(config: &Arc<Config>, transports: &Transports) -> Result<Option<Objection>, Error> {
+pub(crate) async fn listen_after_restore(
+    config: &Arc<Config>,
+    transports: &Transports,
+) -> Result<Option<Objection>, Error> {
     let Some(dir) = &config.data_dir else { return Ok(None) };
     let evidence = match data_dir::read_evidence(&RealDisk, &dir.join(LOST_MEMBER))? {
         Some(evidence) => Some(evidence),

@@ -39,7 +39,7 @@ pub struct ResolvedIdentity {
 ///
 /// # Errors
 /// Fails on an I/O error.
-pub fn save_ids(data_dir: &DataDir, member_id: u64, cluster_id: u64) -> Result<(), Error> {
+pub(crate) fn save_ids(data_dir: &DataDir, member_id: u64, cluster_id: u64) -> Result<(), Error> {
     Ok(data_dir.set_ids(member_id, cluster_id)?)
 }
 
@@ -47,7 +47,7 @@ pub fn save_ids(data_dir: &DataDir, member_id: u64, cluster_id: u64) -> Result<(
 ///
 /// # Errors
 /// [`Error::DataDir`] if they cannot be read.
-pub fn load_ids(data_dir: &DataDir) -> Result<Option<(u64, u64)>, Error> {
+pub(crate) fn load_ids(data_dir: &DataDir) -> Result<Option<(u64, u64)>, Error> {
     Ok(data_dir.ids()?)
 }
 
@@ -56,7 +56,7 @@ pub fn load_ids(data_dir: &DataDir) -> Result<Option<(u64, u64)>, Error> {
 ///
 /// # Errors
 /// [`Error::Initial`] if the flags are invalid, or an I/O error.
-pub fn check_first_start(config: &Config) -> Result<bool, Error> {
+pub(crate) fn check_first_start(config: &Config) -> Result<bool, Error> {
     let is_initialized = config.data_dir.as_ref().map_or(Ok(false), |dir| DataDir::has_member(&RealDisk, dir))?;
     match &config.initial_refusal {
         Some(reason) if !is_initialized => Err(Error::Initial(reason.clone())),
@@ -165,7 +165,7 @@ pub enum InitialMembers {
 
 /// Asks the other initial members about this one. If it has started before, it has lost its data and
 /// could vote twice in one term. If it has been added again, the cluster no longer accepts its initial ID.
-pub async fn ask_initial_members(config: &Config, dial: &Arc<dyn Dial>) -> InitialMembers {
+pub(crate) async fn ask_initial_members(config: &Config, dial: &Arc<dyn Dial>) -> InitialMembers {
     let member_id = config.member_id();
     let own_urls: BTreeSet<String> = url_strings(&config.initial_advertise_peer_urls).into_iter().collect();
     let deadline = first_response_timeout(&**dial);
@@ -198,7 +198,7 @@ pub async fn ask_initial_members(config: &Config, dial: &Arc<dyn Dial>) -> Initi
 ///
 /// # Errors
 /// [`Error::Recovery`] if no cluster has added this member.
-pub async fn join_existing(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity, Error> {
+pub(crate) async fn join_existing(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity, Error> {
     let own_urls: BTreeSet<String> = url_strings(&config.initial_advertise_peer_urls).into_iter().collect();
     // The member may have been added under other URLs than it advertises.
     let initial_urls: BTreeSet<String> =
@@ -262,7 +262,7 @@ pub async fn join_existing(config: &Config, dial: &Arc<dyn Dial>) -> Result<Iden
 ///
 /// # Errors
 /// [`Error::Recovery`] if it has none.
-pub fn check_can_join(config: &Config) -> Result<(), Error> {
+pub(crate) fn check_can_join(config: &Config) -> Result<(), Error> {
     other_peer_urls(config).next().map(drop).ok_or_else(|| cannot_join(NO_PEERS))
 }
 

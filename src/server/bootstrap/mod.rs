@@ -3,28 +3,28 @@
 //! `embed`, `offline` and the binary.
 
 pub mod cluster_guards;
-pub mod cluster_restore;
+pub(crate) mod cluster_restore;
 mod commands;
-pub mod discovery;
+pub(crate) mod discovery;
 mod error;
 mod etcd_client;
 pub mod etcd_import;
-pub mod etcd_lineage;
-pub mod etcd_peers;
-pub mod first_start;
+pub(crate) mod etcd_lineage;
+pub(crate) mod etcd_peers;
+pub(crate) mod first_start;
 pub mod force_new_cluster;
-pub mod former_peers;
+pub(crate) mod former_peers;
 pub mod identity;
-pub mod objection;
-pub mod plan;
+pub(crate) mod objection;
+pub(crate) mod plan;
 pub mod recover;
 pub mod replayed_restore;
 pub mod restore;
-pub mod resync;
+pub(crate) mod resync;
 pub mod revision_bump;
 pub mod self_heal;
 mod startup_ports;
-pub mod wait_leader;
+pub(crate) mod wait_leader;
 
 pub use error::Error;
 pub(crate) use error::migration_message;

@@ -61,7 +61,7 @@ impl Objection {
     }
 
     /// Returns the refusal, which names the evidence and the way on.
-    pub fn to_error(&self, config: &Config) -> Error {
+    pub(crate) fn to_error(&self, config: &Config) -> Error {
         let dir = config.data_dir.as_deref().unwrap_or(Path::new("memory")).display();
         Error::Initial(match self {
             Self::HasServed(id) => format!(
@@ -127,7 +127,7 @@ impl Objection {
 ///
 /// # Errors
 /// Fails on an I/O error.
-pub fn find_local(config: &Config, dir: &Path, was_restored: bool) -> Result<Vec<Objection>, Error> {
+pub(crate) fn find_local(config: &Config, dir: &Path, was_restored: bool) -> Result<Vec<Objection>, Error> {
     let is_inside_member = dir.ends_with("member/snap") || dir.ends_with("member/wal");
     let etcd_db = (config.migrate_from_etcd && is_inside_member).then(|| dir.with_file_name("snap").join("db"));
     let etcd_db = etcd_db.filter(|db| db.metadata().is_ok_and(|file| file.len() > 0));
@@ -145,7 +145,7 @@ pub fn find_local(config: &Config, dir: &Path, was_restored: bool) -> Result<Vec
 
 /// Looks for peers that run etcd, if this member was meant to import its data. A majority of such
 /// members would serve an empty store in etcd's place.
-pub async fn find_etcd_peer(config: &Config, peers: &[&[Url]], dial: &dyn Dial) -> Option<Objection> {
+pub(crate) async fn find_etcd_peer(config: &Config, peers: &[&[Url]], dial: &dyn Dial) -> Option<Objection> {
     if !config.migrate_from_etcd || config.initial_cluster_state == ClusterState::Existing {
         return None;
     }
@@ -154,7 +154,7 @@ pub async fn find_etcd_peer(config: &Config, peers: &[&[Url]], dial: &dyn Dial) 
 
 /// Looks for backups. Those with another cluster ID count too, because the ID changes with the peer
 /// URLs, and clusters cannot share a location.
-pub async fn find_backups(store: &Arc<dyn BackupStore>) -> Option<Objection> {
+pub(crate) async fn find_backups(store: &Arc<dyn BackupStore>) -> Option<Objection> {
     let store = store.clone();
     let listing = blocking::spawn(move || {
         let newest = Catalog::read(&*store)?.timelines.pop().map(|timeline| timeline.name);

@@ -12,24 +12,24 @@ use super::self_heal::{self, Cause};
 
 /// Everything that the decision depends on.
 #[derive(Clone, Debug, Default)]
-pub struct Evidence {
+pub(crate) struct Evidence {
     /// The content of the data directory.
     pub directory: Directory,
     /// The actions that the flags ask for or allow.
     pub settings: Settings,
     /// True if `--restore-from` is set, and the directory has no record of that restore.
-    pub has_pending_restore: bool,
+    pub(crate) has_pending_restore: bool,
     /// Signs that this member has data or a cluster elsewhere, the most specific first.
-    pub objections: Vec<Objection>,
+    pub(crate) objections: Vec<Objection>,
     /// True if the other initial members have bootstrapped the cluster, and wait for this one.
-    pub is_awaited: bool,
+    pub(crate) is_awaited: bool,
     /// The repair that this start has tried already.
-    pub last_repair: Option<RepairOutcome>,
+    pub(crate) last_repair: Option<RepairOutcome>,
 }
 
 /// The content of a data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Directory {
+pub(crate) enum Directory {
     /// No data.
     #[default]
     Empty,
@@ -43,18 +43,18 @@ pub enum Directory {
 
 /// The kind of error that keeps a member from being opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Damage {
+pub(crate) struct Damage {
     /// True if the WAL is intact, so that only the state is missing.
-    pub is_state_lost: bool,
+    pub(crate) is_state_lost: bool,
     /// True if data is lost for good, rather than unreachable.
-    pub is_corruption: bool,
+    pub(crate) is_corruption: bool,
     /// The reason to rejoin under a new ID. `None` if the error points to a wrong flag or key.
     pub cause: Option<Cause>,
 }
 
 impl Damage {
     /// Classifies an error from opening the data directory.
-    pub fn of(error: &Error) -> Self {
+    pub(crate) fn of(error: &Error) -> Self {
         let is_state_lost = matches!(error, Error::StateLost { .. });
         Self { is_state_lost, is_corruption: error.is_corruption(), cause: Cause::of(error) }
     }
@@ -62,22 +62,22 @@ impl Damage {
 
 /// The flags that take part in the decision.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Settings {
+pub(crate) struct Settings {
     /// `--initial-cluster-state=existing`.
-    pub joins: bool,
+    pub(crate) joins: bool,
     /// `--self-heal` or `--spare`.
-    pub is_applicant: bool,
+    pub(crate) is_applicant: bool,
     /// See [`self_heal::may_rejoin`].
     pub may_rejoin: bool,
     /// `--resync-from-peers`.
-    pub may_resync: bool,
+    pub(crate) may_resync: bool,
     /// `--restore-when-empty`.
-    pub restores_when_empty: bool,
+    pub(crate) restores_when_empty: bool,
 }
 
 impl Settings {
     /// Reads the flags.
-    pub fn of(config: &Config) -> Self {
+    pub(crate) fn of(config: &Config) -> Self {
         Self {
             joins: config.initial_cluster_state == ClusterState::Existing,
             is_applicant: config.autopilot.self_heal || config.autopilot.spare,
@@ -90,7 +90,7 @@ impl Settings {
 
 /// A repair that keeps the member's ID (`resync`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Repair {
+pub(crate) enum Repair {
     /// Fetch the lost records or a snapshot, and keep the WAL.
     State,
     /// Quarantine the WAL and the state, and fetch both.
@@ -99,7 +99,7 @@ pub enum Repair {
 
 /// The result of a [`Repair`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RepairOutcome {
+pub(crate) enum RepairOutcome {
     /// The peers have sent the data.
     Done,
     /// They have not.
@@ -108,7 +108,7 @@ pub enum RepairOutcome {
 
 /// The next action of a start.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Plan {
+pub(crate) enum Plan {
     /// Start Raft on the member's data.
     Serve,
     /// Convert etcd's data (`etcd_import`).
@@ -134,7 +134,7 @@ pub enum Plan {
 }
 
 /// Chooses the next action.
-pub fn decide(evidence: &Evidence) -> Plan {
+pub(crate) fn decide(evidence: &Evidence) -> Plan {
     match evidence.directory {
         // This comes before a restore, because only the import checks that etcd is stopped.
         Directory::Etcd => Plan::Import,

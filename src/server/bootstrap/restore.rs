@@ -273,7 +273,7 @@ pub(super) struct InitialState {
     pub applied_state: AppliedState,
     pub meta: Meta,
     /// See [`SnapshotHeader::bump`].
-    pub bump_marker: Option<i64>,
+    pub(crate) bump_marker: Option<i64>,
     /// The number that was added to the revision.
     bump: u64,
     /// The last term of the old cluster.
@@ -282,7 +282,7 @@ pub(super) struct InitialState {
 
 impl InitialState {
     /// Adds `bump` to the revision, except for a replica, whose revisions must be its source's.
-    pub fn new(
+    pub(crate) fn new(
         config: &Config,
         mut header: SnapshotHeader,
         source: &Source,
@@ -305,11 +305,11 @@ impl InitialState {
         Ok(Self { applied_state, meta, bump_marker, bump, old_term: applied.leader_id.term })
     }
 
-    pub fn log_suffix(&self) -> LogSuffix {
+    pub(crate) fn log_suffix(&self) -> LogSuffix {
         LogSuffix::after_restore(self.old_term)
     }
 
-    pub fn summary(&self, data_dir: PathBuf, keys: i64) -> Restored {
+    pub(crate) fn summary(&self, data_dir: PathBuf, keys: i64) -> Restored {
         let meta = &self.meta;
         Restored {
             data_dir,
@@ -407,7 +407,7 @@ impl SnapshotHeader {
     }
 
     /// Reads the header of a state whose newest record has `last_revision`.
-    pub fn read_at(file: &SnapshotReader, source: &Source, last_revision: i64) -> Result<Self, Error> {
+    pub(crate) fn read_at(file: &SnapshotReader, source: &Source, last_revision: i64) -> Result<Self, Error> {
         let file_meta = file.meta()?;
         let compact_revision = [file_meta.scheduled_compact, file_meta.finished_compact];
         let compact_revision = compact_revision.into_iter().flatten().map(|revision| revision.main).max().unwrap_or(0);
@@ -560,7 +560,7 @@ pub(crate) struct LogSuffix {
 impl LogSuffix {
     /// Returns an empty suffix for a cluster restored from a state at `term`. Terms are skipped so
     /// that the new cluster never reuses a log ID of the old one.
-    pub fn after_restore(term: u64) -> Self {
+    pub(crate) fn after_restore(term: u64) -> Self {
         let skipped_terms = restore_term_gap(Clock::system().unix_millis());
         Self { term: term.saturating_add(skipped_terms), entries: Vec::new() }
     }

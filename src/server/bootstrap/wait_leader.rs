@@ -16,7 +16,7 @@ const MIGRATION_HINT: &str = "this member was imported from etcd, and kelson and
     Switching the member that completes that majority causes an outage until kelson elects a leader";
 
 /// Logs a warning every `INTERVAL` while there is no leader. Runs until it is dropped.
-pub async fn log_missing_peers(node: &Node, config: &Config) -> ! {
+pub(crate) async fn log_missing_peers(node: &Node, config: &Config) -> ! {
     let mut waited = Duration::ZERO;
     loop {
         tokio::time::sleep(INTERVAL).await;

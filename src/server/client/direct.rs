@@ -21,12 +21,12 @@ use crate::api::services::direct::{Backend, Unary, WatchReceiver, stopped, watch
 use crate::net::io_threads::IoThreads;
 
 /// Accepts direct calls until it is dropped.
-pub struct DirectServer(DirectClient);
+pub(crate) struct DirectServer(DirectClient);
 
 /// A handle for direct calls, which does not keep the member running.
 // Locked for the first poll of a call, during which the member's runtimes must not stop.
 #[derive(Clone)]
-pub struct DirectClient(Arc<RwLock<Option<Member>>>);
+pub(crate) struct DirectClient(Arc<RwLock<Option<Member>>>);
 
 struct Member {
     backend: Backend,
@@ -36,13 +36,13 @@ struct Member {
 
 impl DirectServer {
     /// Serves calls in the current member's scope.
-    pub fn new(backend: Backend, io_threads: Arc<IoThreads>) -> Self {
+    pub(crate) fn new(backend: Backend, io_threads: Arc<IoThreads>) -> Self {
         let member = Member { backend, io_threads, scope: MemberScope::current() };
         Self(DirectClient(Arc::new(RwLock::new(Some(member)))))
     }
 
     /// Returns a handle for calls.
-    pub fn client(&self) -> DirectClient {
+    pub(crate) fn client(&self) -> DirectClient {
         self.0.clone()
     }
 }
@@ -56,7 +56,7 @@ impl Drop for DirectServer {
 
 impl DirectClient {
     /// Returns false once the member has begun to stop.
-    pub fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.0.read().is_some()
     }
 
@@ -64,7 +64,7 @@ impl DirectClient {
     ///
     /// # Errors
     /// Returns the status that a remote client would get.
-    pub async fn call<Q: Unary>(&self, request: Q) -> Result<Q::Response, Status> {
+    pub(crate) async fn call<Q: Unary>(&self, request: Q) -> Result<Q::Response, Status> {
         // A loop of reads that never wait would otherwise starve the caller's other tasks.
         tokio::task::coop::consume_budget().await;
         let started = self.enter(|member| member.start(member.backend.clone().serve(request).boxed()))?;
@@ -78,7 +78,7 @@ impl DirectClient {
     ///
     /// # Errors
     /// Fails if the member has stopped.
-    pub fn watch(&self, request: pb::WatchRequest) -> Result<WatchReceiver, Status> {
+    pub(crate) fn watch(&self, request: pb::WatchRequest) -> Result<WatchReceiver, Status> {
         let (sender, receiver) = watch_queue::new();
         self.enter(|member| {
             let backend = member.backend.clone();

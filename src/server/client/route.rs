@@ -20,7 +20,7 @@ const CONNECTIONS_MAX: usize = 64;
 
 /// The channels to one member, one per runtime. A channel works only while the runtime that created
 /// it is running.
-pub struct ChannelPool {
+pub(crate) struct ChannelPool {
     /// Replaces the channels while a member of this process is running.
     direct: Option<DirectClient>,
     factory: Box<dyn Fn() -> Channel + Send + Sync>,
@@ -30,12 +30,12 @@ pub struct ChannelPool {
 
 impl ChannelPool {
     /// Creates an empty pool.
-    pub fn new(endpoint: Endpoint) -> Arc<Self> {
+    pub(crate) fn new(endpoint: Endpoint) -> Arc<Self> {
         Self::with_factory(None, move || endpoint.connect_lazy())
     }
 
     /// Creates an empty pool that gets its channels from `factory`.
-    pub fn with_factory(
+    pub(crate) fn with_factory(
         direct: Option<DirectClient>,
         factory: impl Fn() -> Channel + Send + Sync + 'static,
     ) -> Arc<Self> {
@@ -43,12 +43,12 @@ impl ChannelPool {
     }
 
     /// Returns the handle for direct calls, if the member accepts them.
-    pub fn direct(&self) -> Option<&DirectClient> {
+    pub(crate) fn direct(&self) -> Option<&DirectClient> {
         self.direct.as_ref().filter(|direct| direct.is_open())
     }
 
     /// Makes a call, directly if possible.
-    pub async fn call<Q: Unary>(&self, request: Q) -> Result<Q::Response, Status> {
+    pub(crate) async fn call<Q: Unary>(&self, request: Q) -> Result<Q::Response, Status> {
         match self.direct() {
             Some(direct) => direct.call(request).await,
             // Boxed, because it would dominate the size of this future.
@@ -63,7 +63,7 @@ impl ChannelPool {
     }
 
     /// Returns the channel for the current runtime.
-    pub fn channel(&self) -> Channel {
+    pub(crate) fn channel(&self) -> Channel {
         let runtime = Handle::current().id();
         let mut connections = self.connections.lock();
         if let Some((_, channel)) = connections.iter().find(|(id, _)| *id == runtime) {
@@ -81,28 +81,28 @@ impl ChannelPool {
 /// The member that a group of clients currently uses. The test cluster updates it to fail the
 /// clients over.
 #[derive(Clone, Default)]
-pub struct Route(Arc<Sender<Option<Arc<ChannelPool>>>>);
+pub(crate) struct Route(Arc<Sender<Option<Arc<ChannelPool>>>>);
 
 impl Route {
     /// Creates a route to a single member.
-    pub fn fixed(pool: Arc<ChannelPool>) -> Self {
+    pub(crate) fn fixed(pool: Arc<ChannelPool>) -> Self {
         let route = Self::default();
         route.set(Some(pool));
         route
     }
 
     /// Sends future calls to `pool`. `None` means that no member is available.
-    pub fn set(&self, pool: Option<Arc<ChannelPool>>) {
+    pub(crate) fn set(&self, pool: Option<Arc<ChannelPool>>) {
         self.0.send_replace(pool);
     }
 
     /// Returns the current destination.
-    pub fn current(&self) -> Option<Arc<ChannelPool>> {
+    pub(crate) fn current(&self) -> Option<Arc<ChannelPool>> {
         self.0.borrow().clone()
     }
 
     /// Waits until the route points to a pool other than `pool`.
-    pub async fn changed_from(&self, pool: &Arc<ChannelPool>) {
+    pub(crate) async fn changed_from(&self, pool: &Arc<ChannelPool>) {
         let mut receiver = self.0.subscribe();
         let is_different = |to: &Option<Arc<ChannelPool>>| to.as_ref().is_some_and(|to| !Arc::ptr_eq(to, pool));
         drop(receiver.wait_for(is_different).await.expect("the route holds the sender"));

@@ -12,7 +12,7 @@ use super::autopilot;
 use super::scrape::Scrape;
 
 /// The entry of [`Cluster::alarms`] for a freeze, which uses the CORRUPT alarm but is no corruption.
-pub const FROZEN: &str = "FROZEN by a migration";
+pub(crate) const FROZEN: &str = "FROZEN by a migration";
 
 /// The start of the error with which a waiting member rejects requests.
 pub const WAITING: &str = "waiting to join the cluster";
@@ -248,6 +248,6 @@ pub fn quota_usage(sample: &Sample) -> (f64, f64) {
 
 /// Returns true if the member is known to run etcd. A member without metrics may run kelson, whose
 /// files can exceed the quota while it still accepts writes.
-pub fn is_etcd(sample: &Sample) -> bool {
+pub(crate) fn is_etcd(sample: &Sample) -> bool {
     sample.metrics.is_ok() && !sample.is_kelson()
 }

@@ -14,7 +14,7 @@ pub struct State {
     pub provider: String,
     key_id: String,
     /// Bytes that do not have the current key, including the leftovers.
-    pub outdated_bytes: u64,
+    pub(crate) outdated_bytes: u64,
     /// The number of files and directories that are never rewritten.
     pub leftovers: u64,
 }
@@ -29,7 +29,7 @@ impl State {
     }
 
     /// Returns true if new data is encrypted.
-    pub fn is_on(&self) -> bool {
+    pub(crate) fn is_on(&self) -> bool {
         self.provider != "none"
     }
 }

@@ -53,7 +53,7 @@ impl Scrape {
     }
 
     /// Returns a histogram, summed over all label values.
-    pub fn histogram(&self, name: &str) -> BucketCounts {
+    pub(crate) fn histogram(&self, name: &str) -> BucketCounts {
         let mut histogram = BucketCounts::default();
         for (bound, count) in self.by_label(&format!("{name}_bucket"), "le") {
             let bound = if bound == "+Inf" { Some(f64::INFINITY) } else { bound.parse().ok() };

@@ -16,7 +16,7 @@ use crate::raft::Identity;
 use crate::raft::quota::used_bytes;
 
 /// Logs the member's configuration, before the storage is opened.
-pub fn log_starting(config: &Config, is_initialized: bool) {
+pub(crate) fn log_starting(config: &Config, is_initialized: bool) {
     let path = |path: Option<&Path>| path.map(|path| path.display().to_string()).unwrap_or_default();
     let cluster = config.initial_cluster.iter().flat_map(|(name, urls)| urls.iter().map(move |url| (name, url)));
     let cluster: Vec<_> = cluster.map(|(name, url)| format!("{name}={url}")).collect();
@@ -83,7 +83,7 @@ pub fn log_starting(config: &Config, is_initialized: bool) {
 
 /// Logs that `--bootstrap-defrag-threshold-megabytes` found nothing to do. That is always the case,
 /// because compaction already frees space.
-pub fn log_defrag_skipped(config: &Config, store: &Store) {
+pub(crate) fn log_defrag_skipped(config: &Config, store: &Store) {
     let threshold = config.bootstrap_defrag_threshold_megabytes << 20;
     if threshold == 0 {
         return;
@@ -101,7 +101,7 @@ pub fn log_defrag_skipped(config: &Config, store: &Store) {
 }
 
 /// Logs that the member has published its name and client URLs.
-pub fn log_published(config: &Config, identity: &Identity) {
+pub(crate) fn log_published(config: &Config, identity: &Identity) {
     let fields = [
         ("local-member-id", hex(identity.member_id)),
         ("name", json!(config.name)),
@@ -112,7 +112,7 @@ pub fn log_published(config: &Config, identity: &Identity) {
 }
 
 /// Logs the cluster version. The "initial" lines appear only when the cluster is new.
-pub fn log_cluster_version(identity: &Identity, is_new: bool, store: &Store) {
+pub(crate) fn log_cluster_version(identity: &Identity, is_new: bool, store: &Store) {
     let version = store.cluster_version();
     let version = minor_of(&version);
     if let Some(target) = store.downgrade() {
@@ -138,7 +138,7 @@ pub fn log_cluster_version(identity: &Identity, is_new: bool, store: &Store) {
 
 /// Warns if `--initial-advertise-peer-urls`, which applies only to the first start, differs from
 /// the stored peer URLs.
-pub fn warn_if_peer_urls_ignored(config: &Config, identity: &Identity, members: &[pb::Member]) {
+pub(crate) fn warn_if_peer_urls_ignored(config: &Config, identity: &Identity, members: &[pb::Member]) {
     let Some(member) = members.iter().find(|member| member.id == identity.member_id) else { return };
     let stored: BTreeSet<String> = member.peer_ur_ls.iter().cloned().collect();
     let matches_stored = |urls: &Vec<Url>| urls.iter().map(ToString::to_string).collect::<BTreeSet<_>>() == stored;
@@ -156,7 +156,7 @@ pub fn warn_if_peer_urls_ignored(config: &Config, identity: &Identity, members: 
 
 /// Warns if the flags list peers that a single member does not have. Each of them may be serving a
 /// cluster of its own.
-pub fn warn_if_only_member(config: &Config, members: &[pb::Member]) {
+pub(crate) fn warn_if_only_member(config: &Config, members: &[pb::Member]) {
     if members.len() == 1 && config.initial_cluster.len() > 1 {
         tracing::warn!(
             "this is the only member of its cluster, although --initial-cluster lists others. If they were restored \
@@ -167,7 +167,7 @@ pub fn warn_if_only_member(config: &Config, members: &[pb::Member]) {
 
 /// The protocols that a client listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TrafficKind {
+pub(crate) struct TrafficKind {
     /// `grpc`, `http` or `grpc+http`.
     pub kind: &'static str,
     /// True if the listener uses TLS.
@@ -175,7 +175,7 @@ pub struct TrafficKind {
 }
 
 /// Logs that the member is serving clients.
-pub fn log_serving(listeners: &[(TrafficKind, String)]) {
+pub(crate) fn log_serving(listeners: &[(TrafficKind, String)]) {
     tracing::info!("ready to serve client requests");
     tracing::info!(service = "", status = "SERVING", "grpc service status changed");
     for (TrafficKind { kind, is_secure }, address) in listeners {
@@ -188,7 +188,7 @@ pub fn log_serving(listeners: &[(TrafficKind, String)]) {
 }
 
 /// Logs the start of shutdown, or its end if `is_done` is set.
-pub fn log_closing(config: &Config, is_done: bool) {
+pub(crate) fn log_closing(config: &Config, is_done: bool) {
     let fields = [
         ("name", json!(config.name)),
         ("data-dir", json!(config.data_dir.as_ref().map(|dir| dir.display().to_string()).unwrap_or_default())),

@@ -14,7 +14,7 @@ use crate::raft::Node;
 const WATCHER_BYTES: u64 = 470;
 
 /// Registers the callback that reports the memory of each component.
-pub fn register(
+pub(crate) fn register(
     metrics: &Metrics,
     node: &Arc<Node>,
     hub: &Arc<Hub>,

@@ -10,7 +10,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 /// Keeps the threads blocked until it is dropped.
-pub struct PauseGuard(Arc<Gate>);
+pub(crate) struct PauseGuard(Arc<Gate>);
 
 #[derive(Default)]
 struct Gate {
@@ -36,7 +36,7 @@ impl Gate {
 impl PauseGuard {
     /// Blocks the threads of the given single-threaded runtimes, and returns once all are blocked.
     /// They resume after `timeout`, so that a test cannot block them forever.
-    pub async fn start(handles: &[Handle], timeout: Duration) -> Self {
+    pub(crate) async fn start(handles: &[Handle], timeout: Duration) -> Self {
         let gate = Arc::new(Gate::default());
         let pause = Self(gate.clone());
         for handle in handles {
@@ -55,7 +55,7 @@ impl PauseGuard {
     }
 
     /// Returns true if the pause timed out and the threads have resumed.
-    pub fn has_expired(&self) -> bool {
+    pub(crate) fn has_expired(&self) -> bool {
         *self.0.open.lock()
     }
 }

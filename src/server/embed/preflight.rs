@@ -28,18 +28,18 @@ pub(super) struct Findings {
 
 impl Findings {
     /// Records that the directory cannot be opened.
-    pub fn set_damage(&mut self, error: bootstrap::Error) {
+    pub(crate) fn set_damage(&mut self, error: bootstrap::Error) {
         self.evidence.directory = Directory::Damaged(Damage::of(&error));
         self.damage = Some(error);
     }
 
     /// Returns the error behind [`Directory::Damaged`].
-    pub fn take_damage(&mut self) -> bootstrap::Error {
+    pub(crate) fn take_damage(&mut self) -> bootstrap::Error {
         self.damage.take().expect("a plan for a damaged directory has its error")
     }
 
     /// Decides how to go on. A refusal becomes the error.
-    pub fn decide(&mut self, config: &Config) -> Result<Plan, Error> {
+    pub(crate) fn decide(&mut self, config: &Config) -> Result<Plan, Error> {
         match plan::decide(&self.evidence) {
             Plan::Refuse(objection) => Err(objection.to_error(config).into()),
             Plan::ReportDamage => Err(self.take_damage().into()),

@@ -58,7 +58,7 @@ pub(super) struct Opened {
 impl Start {
     /// Checks everything that needs no peer. Nothing is created until the directory and the settings
     /// have passed, so that a refused first start leaves no directory or certificates.
-    pub fn new(mut config: Config, overrides: &Overrides) -> Result<Self, Error> {
+    pub(crate) fn new(mut config: Config, overrides: &Overrides) -> Result<Self, Error> {
         let clock = &overrides.clock;
         cluster_restore::resume(&config)?;
         let has_used_force_flag = force_new_cluster::drop_used_flag(&mut config);
@@ -92,7 +92,7 @@ impl Start {
 
     /// Decides and acts until the storage is open. Returns `None` if the directories have changed, so
     /// that the caller must start over.
-    pub async fn open_storage(&mut self, overrides: &Overrides) -> Result<Option<Opened>, Error> {
+    pub(crate) async fn open_storage(&mut self, overrides: &Overrides) -> Result<Option<Opened>, Error> {
         let mut storage = self.gather(overrides).await?;
         let first = loop {
             match self.findings.decide(&self.config)? {
@@ -316,7 +316,7 @@ impl Start {
     }
 
     /// Returns true if the data directory held a member when it was last examined.
-    pub fn is_initialized(&self) -> bool {
+    pub(crate) fn is_initialized(&self) -> bool {
         self.config.data_dir.is_some() && self.findings.evidence.directory != Directory::Empty
     }
 

@@ -23,7 +23,7 @@ pub(super) struct StorageGuard {
 
 impl StorageGuard {
     /// Creates a guard for the writers in `parts`. `data_dir` is `None` for an in-memory member.
-    pub fn new(parts: &NodeParts, data_dir: Option<DataDir>) -> Self {
+    pub(crate) fn new(parts: &NodeParts, data_dir: Option<DataDir>) -> Self {
         let writers = BackgroundWriters {
             flusher: parts.flusher.clone(),
             snapshots: parts.snapshots.clone(),

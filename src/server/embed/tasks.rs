@@ -39,7 +39,7 @@ pub(super) struct Tasks {
 
 impl Tasks {
     /// Spawns the tasks that `config` enables on the `raft` runtime.
-    pub fn start(
+    pub(crate) fn start(
         config: &Config,
         node: &Arc<Node>,
         lessor: &Arc<Lessor>,
@@ -95,17 +95,17 @@ impl Tasks {
     }
 
     /// Tells the uploader that a graceful shutdown begins.
-    pub fn begin_shutdown(&self) {
+    pub(crate) fn begin_shutdown(&self) {
         self.uploader_shutdown.begin();
     }
 
     /// Returns the time that the last upload may take, or `None` without backups.
-    pub fn last_upload_timeout(&self) -> Option<Duration> {
+    pub(crate) fn last_upload_timeout(&self) -> Option<Duration> {
         self.backup_status.is_some().then_some(LAST_UPLOAD_TIMEOUT)
     }
 
     /// Aborts the uploader. In a graceful shutdown, it first uploads the last writes.
-    pub async fn stop_uploader(&mut self) {
+    pub(crate) async fn stop_uploader(&mut self) {
         if let Some(timeout) = self.last_upload_timeout().filter(|_| self.uploader_shutdown.has_begun()) {
             self.uploader_shutdown.finish(timeout).await;
         }
@@ -113,7 +113,7 @@ impl Tasks {
     }
 
     /// Aborts all tasks except the uploader.
-    pub fn stop(&mut self) {
+    pub(crate) fn stop(&mut self) {
         self.running.abort_all();
     }
 }

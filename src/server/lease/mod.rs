@@ -105,7 +105,7 @@ impl Lessor {
     }
 
     /// Returns the TTL that is granted for a request of `ttl` seconds.
-    pub fn effective_ttl(&self, ttl: i64) -> i64 {
+    pub(crate) fn effective_ttl(&self, ttl: i64) -> i64 {
         ttl.max(self.ttl_seconds_min)
     }
 
@@ -115,7 +115,7 @@ impl Lessor {
     /// `count` is the approximate number of leases. There can be millions, so timers start
     /// incrementally: call [`Lessor::backfill_timers`] until it returns false. A lease that is
     /// accessed earlier gets its timer on demand.
-    pub fn promote(&self, grace: Duration, count: usize, read_leases: LeaseReader) {
+    pub(crate) fn promote(&self, grace: Duration, count: usize, read_leases: LeaseReader) {
         let backfill = Some(Backfill { read_leases, next_id: i64::MIN, start_time: self.now().saturating_add(grace) });
         // Preallocate, because growing the table would rehash every entry.
         let timers = Timers { is_leader: true, leases: HashMap::with_capacity(count), backfill, ..Timers::default() };
@@ -128,7 +128,7 @@ impl Lessor {
     /// applied but not yet reported arrives right afterwards and takes precedence. A change
     /// reported earlier is already in the store. So no lease is missed and no revoked lease comes
     /// back.
-    pub fn backfill_timers(&self) -> bool {
+    pub(crate) fn backfill_timers(&self) -> bool {
         let now = self.now();
         let mut timers = self.timers.lock();
         let Some(Backfill { read_leases, next_id, start_time }) = timers.backfill.take() else { return false };
@@ -146,7 +146,7 @@ impl Lessor {
     }
 
     /// Drops all timers because this member is no longer the leader.
-    pub fn demote(&self) {
+    pub(crate) fn demote(&self) {
         self.replace_timers(Timers::default());
     }
 
@@ -177,7 +177,7 @@ impl Lessor {
     ///
     /// # Errors
     /// Returns [`NotLeader`] if this member is not the leader.
-    pub fn renew(&self, id: i64) -> Result<Option<i64>, NotLeader> {
+    pub(crate) fn renew(&self, id: i64) -> Result<Option<i64>, NotLeader> {
         let now = self.now();
         let mut timers = self.timers.lock();
         if !timers.is_leader {
@@ -193,7 +193,7 @@ impl Lessor {
     ///
     /// # Errors
     /// Returns [`NotLeader`] if this member is not the leader.
-    pub fn remaining(&self, id: i64) -> Result<Option<Duration>, NotLeader> {
+    pub(crate) fn remaining(&self, id: i64) -> Result<Option<Duration>, NotLeader> {
         let now = self.now();
         let mut timers = self.timers.lock();
         if !timers.is_leader {
@@ -204,7 +204,7 @@ impl Lessor {
 
     /// Sorts lease IDs by deadline, earliest first. Leases without a timer come last. On a
     /// follower, the order is by ID.
-    pub fn sort_by_expiry(&self, ids: &mut [i64]) {
+    pub(crate) fn sort_by_expiry(&self, ids: &mut [i64]) {
         let (mut deadlines, now) = (Vec::with_capacity(ids.len()), self.now());
         // The Raft thread also takes this lock, so release it between chunks.
         for ids in ids.chunks(LEASES_PER_LOCK) {

@@ -22,14 +22,14 @@ pub(super) struct Wheel {
 
 impl Wheel {
     /// Schedules `id` at `tick`. The ID must not already be in the wheel.
-    pub fn insert(&mut self, id: i64, tick: u64) -> Position {
+    pub(crate) fn insert(&mut self, id: i64, tick: u64) -> Position {
         let slot = self.slots.entry(tick).or_default();
         slot.push(id);
         Position { tick, index: slot.len() - 1 }
     }
 
     /// Removes the ID at `position`. Returns the ID that was moved into the gap, if any.
-    pub fn remove(&mut self, position: Position) -> Option<i64> {
+    pub(crate) fn remove(&mut self, position: Position) -> Option<i64> {
         let slot = self.slots.get_mut(&position.tick).expect("a position refers to an existing slot");
         slot.swap_remove(position.index);
         let moved = slot.get(position.index).copied();
@@ -40,7 +40,7 @@ impl Wheel {
     }
 
     /// Removes and returns an ID that is due at or before `tick`, earliest tick first.
-    pub fn pop(&mut self, tick: u64) -> Option<i64> {
+    pub(crate) fn pop(&mut self, tick: u64) -> Option<i64> {
         let mut slot = self.slots.first_entry().filter(|slot| *slot.key() <= tick)?;
         // Pop from the end so that the other positions stay valid.
         let id = slot.get_mut().pop();

@@ -24,7 +24,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Carries out a compaction by revision count that is due when an embedded member starts. Its host
 /// may always exit before the first poll, and before any background work is done.
-pub async fn catch_up(setting: AutoCompaction, node: &Node) {
+pub(crate) async fn catch_up(setting: AutoCompaction, node: &Node) {
     let (now, store, flusher) = (node.meter().clock.now(), node.store(), &node.storage().flusher);
     let is_leader = node.leadership().leader == Some(node.status().member_id);
     let Some(mut compactor) = Compactor::new(setting, now).filter(|_| is_leader) else { return };
@@ -43,7 +43,7 @@ pub async fn catch_up(setting: AutoCompaction, node: &Node) {
 /// Decides when to compact and to which revision. Its only inputs are the time and the current
 /// revision.
 #[derive(Debug)]
-pub struct Compactor {
+pub(crate) struct Compactor {
     mode: Mode,
     /// The last compacted revision, initially 0.
     last: i64,
@@ -66,7 +66,7 @@ enum Mode {
 
 impl Compactor {
     /// Creates a compactor that starts at `now`. Returns `None` if auto-compaction is disabled.
-    pub fn new(setting: AutoCompaction, now: Duration) -> Option<Self> {
+    pub(crate) fn new(setting: AutoCompaction, now: Duration) -> Option<Self> {
         let mode = match setting {
             AutoCompaction::Off => return None,
             AutoCompaction::Periodic(period) if period.is_zero() => return None,
@@ -80,7 +80,7 @@ impl Compactor {
     }
 
     /// Proposes compactions whenever this member is the leader. Runs until the future is dropped.
-    pub async fn run(mut self, node: &Node, clock: &Clock) -> ! {
+    pub(crate) async fn run(mut self, node: &Node, clock: &Clock) -> ! {
         loop {
             self.sample(node.store().revision());
             tokio::time::sleep(self.interval()).await;

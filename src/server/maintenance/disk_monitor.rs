@@ -37,7 +37,7 @@ const EVICTION_INTERVAL: Duration = Duration::from_secs(600);
 const ROTATION_EVICTION_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The monitor of a member that has a data directory.
-pub struct DiskMonitor {
+pub(crate) struct DiskMonitor {
     node: Arc<Node>,
     storage: Arc<Storage>,
     /// The time for which the flusher has had too little space to work.
@@ -53,7 +53,7 @@ pub struct DiskMonitor {
 
 impl DiskMonitor {
     /// Creates the monitor and measures once, so that the alarm task never acts without a reading.
-    pub fn new(node: Arc<Node>) -> Self {
+    pub(crate) fn new(node: Arc<Node>) -> Self {
         let monitor = Self {
             storage: node.storage().clone(),
             node,
@@ -68,7 +68,7 @@ impl DiskMonitor {
     }
 
     /// Runs until the future is dropped.
-    pub async fn run(mut self) -> ! {
+    pub(crate) async fn run(mut self) -> ! {
         loop {
             tokio::time::sleep(self.storage.state.clock.until_next(POLL_INTERVAL)).await;
             let reclaimable = self.measure();

@@ -22,7 +22,7 @@ const RECLAIM_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Returns the equivalent of etcd's database size: [`Node::db_bytes`] plus the garbage in the data
 /// files. Controllers defragment until the two are close, so the difference must not include the
 /// index or any other space that a defragmentation cannot free.
-pub fn db_file_bytes(node: &Node) -> u64 {
+pub(crate) fn db_file_bytes(node: &Node) -> u64 {
     let garbage_bytes: u64 = node.store().files().iter().map(|file| file.compacted_bytes()).sum();
     node.db_bytes() + garbage_bytes
 }
@@ -42,7 +42,7 @@ impl DiskUsage {
     }
 
     /// Measures periodically until the future is dropped.
-    pub async fn run(self: Arc<Self>) -> ! {
+    pub(crate) async fn run(self: Arc<Self>) -> ! {
         loop {
             self.measure_files().await;
             tokio::time::sleep(self.storage.state.clock.until_next(INTERVAL)).await;
@@ -55,7 +55,7 @@ impl DiskUsage {
     ///
     /// # Errors
     /// Fails if a file cannot be written within that time.
-    pub async fn reclaim(&self) -> io::Result<()> {
+    pub(crate) async fn reclaim(&self) -> io::Result<()> {
         let reclaimed = async {
             self.storage.flusher.defragment().await?;
             self.measure_files().await;

@@ -3,18 +3,18 @@
 
 pub mod certificate_expiry;
 mod compaction_hasher;
-pub mod compactor;
+pub(crate) mod compactor;
 pub mod corrupt;
-pub mod disk_monitor;
-pub mod disk_usage;
+pub(crate) mod disk_monitor;
+pub(crate) mod disk_usage;
 
 mod key_rotation;
-pub mod prefix_stats;
+pub(crate) mod prefix_stats;
 mod retained_tombstones;
 pub mod retention;
-pub mod scrub;
+pub(crate) mod scrub;
 pub mod space_alarm;
-pub mod supervisor;
+pub(crate) mod supervisor;
 
 use std::sync::Arc;
 

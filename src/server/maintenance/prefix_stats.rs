@@ -10,7 +10,7 @@ use crate::raft::Node;
 
 /// Usage statistics for one key prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PrefixUsage {
+pub(crate) struct PrefixUsage {
     /// The prefix, such as `/registry/pods`. Empty for keys without one.
     pub name: Bytes,
     /// Number of live keys.
@@ -26,7 +26,7 @@ pub struct PrefixUsage {
 
 /// Returns the statistics of all prefixes, largest first. Takes milliseconds, so do not call it
 /// on a latency-sensitive thread.
-pub fn prefix_usage(node: &Node) -> Vec<PrefixUsage> {
+pub(crate) fn prefix_usage(node: &Node) -> Vec<PrefixUsage> {
     let mut by_name = BTreeMap::<Bytes, PrefixUsage>::new();
     for PrefixStats { name, keys, bytes } in node.store().view().prefix_stats() {
         by_name.insert(name.clone(), PrefixUsage { name, keys, bytes, ..PrefixUsage::default() });

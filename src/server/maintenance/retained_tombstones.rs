@@ -40,12 +40,12 @@ struct Blockage {
 
 impl RetainedTombstones {
     /// Returns true while writes must be admitted despite the shortage.
-    pub fn needs_write(&self) -> bool {
+    pub(crate) fn needs_write(&self) -> bool {
         self.needs_write
     }
 
     /// Takes the next step. Never waits for Raft.
-    pub fn poll(&mut self, node: &Arc<Node>, reclaimable: Reclaimable) {
+    pub(crate) fn poll(&mut self, node: &Arc<Node>, reclaimable: Reclaimable) {
         let store = node.store();
         let storage = node.storage();
         // Read first, so that the checks below cover every write up to it.

@@ -24,18 +24,18 @@ const SLICE_BYTES: usize = 1 << 20;
 const BYTES_PER_SECOND: u64 = 4 << 20;
 
 /// The scrub task.
-pub struct Scrubber {
+pub(crate) struct Scrubber {
     storage: Arc<Storage>,
 }
 
 impl Scrubber {
     /// Creates a scrubber for a running member's files.
-    pub fn new(storage: Arc<Storage>) -> Self {
+    pub(crate) fn new(storage: Arc<Storage>) -> Self {
         Self { storage }
     }
 
     /// Scrubs periodically until the future is dropped.
-    pub async fn run(self) {
+    pub(crate) async fn run(self) {
         tokio::time::sleep(INITIAL_DELAY).await;
         loop {
             self.scrub().await;

@@ -27,23 +27,23 @@ const WAL_SLICE_BYTES: usize = 1 << 20;
 
 /// Background tasks whose panics fail the member. Dropping the set aborts them.
 #[derive(Default)]
-pub struct SupervisedTasks(JoinSet<!>);
+pub(crate) struct SupervisedTasks(JoinSet<!>);
 
 impl SupervisedTasks {
     /// Spawns `task` on one of the member's runtimes.
-    pub fn spawn_on(&mut self, task: impl Future<Output = !> + Send + 'static, runtime: &Handle) {
+    pub(crate) fn spawn_on(&mut self, task: impl Future<Output = !> + Send + 'static, runtime: &Handle) {
         self.0.spawn_on(member_scope::critical_task(Box::pin(task)), runtime);
     }
 
     /// Aborts all tasks.
-    pub fn abort_all(&mut self) {
+    pub(crate) fn abort_all(&mut self) {
         self.0.abort_all();
     }
 }
 
 /// Waits for a failure in the member's scope. Then stops persisting and takes the member out of
 /// Raft, so that its peers elect another leader.
-pub async fn halt_on_failure(node: Arc<Node>) -> ! {
+pub(crate) async fn halt_on_failure(node: Arc<Node>) -> ! {
     let reason = MemberScope::current().failed().await;
     tracing::error!(reason, "the member has failed and stops");
 
@@ -54,7 +54,7 @@ pub async fn halt_on_failure(node: Arc<Node>) -> ! {
 
 /// Checks the WAL and the data files much sooner than the scrubber does, because an embedded member
 /// is usually the only one, and its directory is exposed to the host program.
-pub async fn watch_files(node: Arc<Node>) -> ! {
+pub(crate) async fn watch_files(node: Arc<Node>) -> ! {
     let (mut next_entry, mut verified) = (0, FileStamps::new());
     loop {
         tokio::time::sleep(node.meter().clock.until_next(INTERVAL)).await;

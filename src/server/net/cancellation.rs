@@ -15,7 +15,7 @@ use super::socket::AcceptedSocket;
 ///
 /// An HTTP/1 client may shut down its write side and still expect a response. A TLS client cannot
 /// send requests before it is accepted.
-pub fn is_abandoned(socket: &AcceptedSocket) -> bool {
+pub(crate) fn is_abandoned(socket: &AcceptedSocket) -> bool {
     let socket = match socket {
         AcceptedSocket::Tcp(stream, _) => stream.as_fd(),
         AcceptedSocket::Unix(stream) => stream.as_fd(),
@@ -29,7 +29,7 @@ pub fn is_abandoned(socket: &AcceptedSocket) -> bool {
 
 /// Yields once if `may_be_reset`. `hyper` checks a stream for a reset only when its call is
 /// pending, and by then a put has been proposed. Yielding first lets it drop the call unstarted.
-pub fn check_reset(mut may_be_reset: bool) -> impl Future<Output = ()> {
+pub(crate) fn check_reset(mut may_be_reset: bool) -> impl Future<Output = ()> {
     std::future::poll_fn(move |cx| {
         if !std::mem::take(&mut may_be_reset) {
             return Poll::Ready(());

@@ -24,7 +24,7 @@ use super::overflow::Overflow;
 use crate::api::grpc::peer::PeerAuthFlag;
 
 /// Estimated memory of an idle connection that has served a call. Measured with 5,000 connections.
-pub const CONNECTION_BYTES: u64 = 23 << 10;
+pub(crate) const CONNECTION_BYTES: u64 = 23 << 10;
 
 /// Descriptors reserved for files other than the WAL and the data files: about 30 for manifests,
 /// transfers and backups, plus 85 for sled at a stop, and a margin.
@@ -77,9 +77,9 @@ struct Holder {
 }
 
 /// Counts one connection against a [`ConnLimit`] until it is dropped.
-pub struct ConnPermit {
+pub(crate) struct ConnPermit {
     /// Completes when the connection is evicted. `None` if eviction is disabled.
-    pub evicted: Option<oneshot::Receiver<()>>,
+    pub(crate) evicted: Option<oneshot::Receiver<()>>,
     /// Set once a member authenticates on the connection, which exempts it from eviction.
     pub auth: PeerAuthFlag,
     _permit: Option<OwnedSemaphorePermit>,
@@ -103,17 +103,17 @@ impl ConnLimit {
     }
 
     /// Creates a limit that is shared fairly between addresses by evicting connections.
-    pub fn with_eviction(capacity: usize) -> Self {
+    pub(crate) fn with_eviction(capacity: usize) -> Self {
         Self { registry: Some(Arc::default()), ..Self::new(capacity) }
     }
 
     /// Returns the number of open connections.
-    pub fn in_use(&self) -> usize {
+    pub(crate) fn in_use(&self) -> usize {
         self.capacity.saturating_sub(self.free.available_permits())
     }
 
     /// Acquires a permit for a connection from `ip`, if one is free or can be freed by eviction.
-    pub fn try_acquire(&self, ip: Option<IpAddr>) -> Option<ConnPermit> {
+    pub(crate) fn try_acquire(&self, ip: Option<IpAddr>) -> Option<ConnPermit> {
         let (permit, auth) = (self.free.clone().try_acquire_owned().ok(), PeerAuthFlag::default());
         let Some(registry) = &self.registry else {
             return permit.map(|permit| ConnPermit { evicted: None, auth, _permit: Some(permit), registration: None });
@@ -164,7 +164,7 @@ fn network_of(address: Option<IpAddr>) -> Option<IpAddr> {
 }
 
 /// The connection limits of one member.
-pub struct ConnLimits {
+pub(crate) struct ConnLimits {
     /// Shared by the client listeners.
     pub clients: ConnLimit,
     /// Shared by the peer listeners.
@@ -175,7 +175,7 @@ pub struct ConnLimits {
 
 impl ConnLimits {
     /// Derives the limits from `--max-connections` and the open-file and memory limits.
-    pub fn new(config: &Config) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
         let files_max = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize);
         let [clients, peers, probes, overflow] = split_descriptors(files_max, config);
         let clients = clients.min(match config.max_connections {

@@ -15,7 +15,7 @@ use hyper_util::rt::TokioTimer;
 
 /// The header timer of one connection.
 #[derive(Debug)]
-pub struct HeaderTimer {
+pub(crate) struct HeaderTimer {
     timer: TokioTimer,
     timeout: Duration,
     /// Set whenever bytes arrive.
@@ -26,7 +26,7 @@ pub struct HeaderTimer {
 
 impl HeaderTimer {
     /// `timeout` runs from the first byte of a request to the end of its headers.
-    pub fn new(timeout: Duration, has_input: Arc<AtomicBool>) -> Self {
+    pub(crate) fn new(timeout: Duration, has_input: Arc<AtomicBool>) -> Self {
         Self { timer: TokioTimer::new(), timeout, has_input, is_first: AtomicBool::new(true) }
     }
 }

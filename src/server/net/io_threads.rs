@@ -28,7 +28,7 @@ use super::scheduler::{ConnQueue, Scheduler};
 use crate::api::grpc::peer::PeerAuthFlag;
 
 /// Connections that a listener accepts per thread before it waits for them to be served.
-pub const ACCEPT_BATCH: usize = 32;
+pub(crate) const ACCEPT_BATCH: usize = 32;
 
 /// The runtimes that serve connections.
 pub struct IoThreads {
@@ -47,7 +47,7 @@ pub struct IoThreads {
 
 /// Spawns the tasks of one connection and its streams.
 #[derive(Clone)]
-pub enum ConnExecutor {
+pub(crate) enum ConnExecutor {
     /// A client connection, which always goes through the fair scheduler.
     Client(ConnQueue),
     /// A peer connection. Its tasks use `queue` until a member authenticates, and then run directly
@@ -57,7 +57,7 @@ pub enum ConnExecutor {
 
 impl ConnExecutor {
     /// Returns the authentication flag of a peer connection that is not authenticated yet.
-    pub fn pending_auth(&self) -> Option<&PeerAuthFlag> {
+    pub(crate) fn pending_auth(&self) -> Option<&PeerAuthFlag> {
         match self {
             Self::Client(_) => None,
             Self::Peer { auth, .. } => Some(auth).filter(|auth| !auth.is_member()),
@@ -65,7 +65,7 @@ impl ConnExecutor {
     }
 
     /// Discards the queued calls of a connection that has closed.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         let (Self::Client(queue) | Self::Peer { queue, .. }) = self;
         queue.close();
     }
@@ -96,7 +96,7 @@ async fn run_until_authenticated(mut future: BoxFuture<'static, ()>, runtime: Ha
 }
 
 /// Counts a connection as open until it is dropped.
-pub struct ConnGuard(channel::Sender<usize>);
+pub(crate) struct ConnGuard(channel::Sender<usize>);
 
 impl Drop for ConnGuard {
     fn drop(&mut self) {
@@ -105,7 +105,7 @@ impl Drop for ConnGuard {
 }
 
 /// A single-threaded runtime on its own thread. Dropping it stops both.
-pub struct RuntimeThread {
+pub(crate) struct RuntimeThread {
     handle: Handle,
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
@@ -116,7 +116,7 @@ impl RuntimeThread {
     ///
     /// # Errors
     /// Fails if the thread or the event queue cannot be created.
-    pub fn start(name: &str) -> io::Result<Self> {
+    pub(crate) fn start(name: &str) -> io::Result<Self> {
         let (stop, stopped) = oneshot::channel::<()>();
         // The thread comes first. If it cannot start, dropping a runtime in async code would panic.
         let (runtime_sender, runtime_receiver) = sync_channel::<Runtime>(1);
@@ -137,7 +137,7 @@ impl RuntimeThread {
     }
 
     /// Returns the handle for spawning on this thread.
-    pub fn handle(&self) -> &Handle {
+    pub(crate) fn handle(&self) -> &Handle {
         &self.handle
     }
 
@@ -145,7 +145,10 @@ impl RuntimeThread {
     ///
     /// # Errors
     /// Fails if the runtime has stopped or the future panicked.
-    pub async fn run<T: Send + 'static>(&self, future: impl Future<Output = T> + Send + 'static) -> io::Result<T> {
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        future: impl Future<Output = T> + Send + 'static,
+    ) -> io::Result<T> {
         task::spawn_on(&self.handle, future).await.map_err(io::Error::other)
     }
 }
@@ -177,7 +180,7 @@ impl IoThreads {
     ///
     /// On two cores, sharing one thread between connections, Raft and apply uses a third less CPU per
     /// put than separate threads, because a command does not change threads until it reaches the WAL.
-    pub fn configured_count(config: &Config) -> usize {
+    pub(crate) fn configured_count(config: &Config) -> usize {
         match config.io_threads {
             0 => std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).max(1)),
             threads => threads,
@@ -204,25 +207,25 @@ impl IoThreads {
     }
 
     /// Serves the peer port's connections on the `raft` runtime.
-    pub fn for_peers(raft: &Handle, clock: &Clock) -> Self {
+    pub(crate) fn for_peers(raft: &Handle, clock: &Clock) -> Self {
         let (handles, schedulers) = (vec![raft.clone()], vec![Scheduler::start_throttled(raft, clock)]);
         let (next, open_count) = (AtomicUsize::new(0), channel::channel(0).0);
         Self { dedicated: Vec::new(), handles, offload: None, schedulers, serves_peers: true, next, open_count }
     }
 
     /// Returns the handles of all owned threads, which excludes the Raft thread.
-    pub fn dedicated_handles(&self) -> Vec<Handle> {
+    pub(crate) fn dedicated_handles(&self) -> Vec<Handle> {
         self.dedicated.iter().chain(&self.offload).map(|thread| thread.handle().clone()).collect()
     }
 
     /// Counts a connection as open until the guard is dropped.
-    pub fn track_connection(&self) -> ConnGuard {
+    pub(crate) fn track_connection(&self) -> ConnGuard {
         self.open_count.send_modify(|open_count| *open_count += 1);
         ConnGuard(self.open_count.clone())
     }
 
     /// Waits until all connections are closed.
-    pub async fn wait_idle(&self) {
+    pub(crate) async fn wait_idle(&self) {
         let mut open_count = self.open_count.subscribe();
         if open_count.wait_for(|&open_count| open_count == 0).await.is_err() {
             tracing::debug!("the connection counter was dropped");
@@ -230,17 +233,17 @@ impl IoThreads {
     }
 
     /// Returns the next runtime in round-robin order, for tasks that are not connections.
-    pub fn next_handle(&self) -> &Handle {
+    pub(crate) fn next_handle(&self) -> &Handle {
         &self.handles[self.next_index()]
     }
 
     /// Returns the runtime for long work that must stay off the Raft thread.
-    pub fn offload_handle(&self) -> &Handle {
+    pub(crate) fn offload_handle(&self) -> &Handle {
         self.offload.as_ref().map_or_else(|| self.next_handle(), RuntimeThread::handle)
     }
 
     /// Assigns a new connection to a thread. `auth` is its peer authentication flag.
-    pub fn new_executor(&self, auth: &PeerAuthFlag) -> ConnExecutor {
+    pub(crate) fn new_executor(&self, auth: &PeerAuthFlag) -> ConnExecutor {
         let index = self.next_index();
         let queue = self.schedulers[index].new_queue();
         match self.serves_peers {
@@ -256,7 +259,7 @@ impl IoThreads {
     ///
     /// The peer port is exempt. Its connection limit is low, and a member must not wait in the
     /// listen backlog behind throttled connections.
-    pub async fn pace_accepts(&self, accepted_count: usize) {
+    pub(crate) async fn pace_accepts(&self, accepted_count: usize) {
         if !self.serves_peers && accepted_count.is_multiple_of(ACCEPT_BATCH * self.schedulers.len()) {
             join_all(self.schedulers.iter().map(Scheduler::wait_for_new_connections)).await;
             // The first turn only registers a socket. Let the runtime find out which have input.

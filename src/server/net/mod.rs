@@ -3,14 +3,14 @@
 
 pub mod authority_filter;
 mod cancellation;
-pub mod conn_limit;
-pub mod header_timeout;
-pub mod io_threads;
+pub(crate) mod conn_limit;
+pub(crate) mod header_timeout;
+pub(crate) mod io_threads;
 pub mod listener;
 mod overflow;
-pub mod ping_policy;
-pub mod scheduler;
-pub mod send_limit;
+pub(crate) mod ping_policy;
+pub(crate) mod scheduler;
+pub(crate) mod send_limit;
 pub mod socket;
-pub mod write_coalesce;
-pub mod write_queue;
+pub(crate) mod write_coalesce;
+pub(crate) mod write_queue;

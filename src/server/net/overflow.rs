@@ -15,27 +15,27 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Delay before a connection is served. A gRPC client reconnects at once after a rejected call, and
 /// retries that call only once. The retry must find another member, and not the new connection.
-pub const START_DELAY: Duration = Duration::from_millis(25);
+pub(crate) const START_DELAY: Duration = Duration::from_millis(25);
 /// Time for which an idle connection is safe from eviction. It is shorter if there are few slots,
 /// because a probe waits for the idle connections ahead of it.
 const IDLE_GRACE_PER_SLOT: Duration = Duration::from_millis(6);
 const IDLE_GRACE_MAX: Duration = Duration::from_millis(300);
 /// Time for which a TLS handshake that has started is safe from eviction.
-pub const HANDSHAKE_GRACE: Duration = Duration::from_secs(2);
+pub(crate) const HANDSHAKE_GRACE: Duration = Duration::from_secs(2);
 /// Time after which a connection is closed in any case. It outlasts a health check that times out.
-pub const LIFETIME: Duration = Duration::from_secs(20);
+pub(crate) const LIFETIME: Duration = Duration::from_secs(20);
 /// Interval at which a waiting connection looks for one to evict.
 const EVICTION_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Returns true if a request for `path` is served over the connection limit.
-pub fn is_probe(path: &str) -> bool {
+pub(crate) fn is_probe(path: &str) -> bool {
     matches!(path, "/health" | "/metrics" | "/grpc.health.v1.Health/Check" | "/grpc.health.v1.Health/List")
         || matches!(path.split('/').nth(1), Some("livez" | "readyz"))
 }
 
 /// A set of overflow slots. Clones share them.
 #[derive(Clone)]
-pub struct Overflow {
+pub(crate) struct Overflow {
     free: Arc<Semaphore>,
     idle_grace: Duration,
     registry: Arc<Mutex<Registry>>,
@@ -54,7 +54,7 @@ struct Holder {
 }
 
 /// One connection's slot. An evicted connection keeps it until its socket is closed.
-pub struct Slot {
+pub(crate) struct Slot {
     registry: Arc<Mutex<Registry>>,
     id: u64,
     idle_grace: Duration,
@@ -63,13 +63,13 @@ pub struct Slot {
 
 impl Overflow {
     /// Creates `capacity` slots.
-    pub fn new(capacity: usize) -> Self {
+    pub(crate) fn new(capacity: usize) -> Self {
         let idle_grace = IDLE_GRACE_MAX.min(IDLE_GRACE_PER_SLOT * capacity as u32);
         Self { free: Arc::new(Semaphore::new(capacity)), idle_grace, registry: Arc::default() }
     }
 
     /// Waits for a slot. Also returns a future that completes when the connection must be closed.
-    pub async fn acquire(&self) -> (Slot, impl Future<Output = ()> + Send + use<>) {
+    pub(crate) async fn acquire(&self) -> (Slot, impl Future<Output = ()> + Send + use<>) {
         let mut acquire = std::pin::pin!(self.free.clone().acquire_owned());
         let permit = loop {
             tokio::select! {
@@ -101,12 +101,12 @@ impl Overflow {
 
 impl Slot {
     /// Starts a short grace period, because the member now waits for the client.
-    pub fn set_idle(&self) {
+    pub(crate) fn set_idle(&self) {
         self.set_grace(self.idle_grace);
     }
 
     /// Replaces the connection's grace period with one that starts now.
-    pub fn set_grace(&self, grace: Duration) {
+    pub(crate) fn set_grace(&self, grace: Duration) {
         if let Some(holder) = self.registry.lock().holders.get_mut(&self.id) {
             holder.safe_until = Instant::now() + grace;
         }

@@ -29,7 +29,7 @@ const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
 const GOAWAY: &[u8] = b"\0\0\x16\x07\0\0\0\0\0\x7f\xff\xff\xff\0\0\0\x0btoo_many_pings";
 
 /// The ping policy state of one connection.
-pub struct PingPolicy {
+pub(crate) struct PingPolicy {
     /// `--grpc-keepalive-min-time`.
     min_interval: Duration,
     clock: Clock,
@@ -42,7 +42,7 @@ pub struct PingPolicy {
 impl PingPolicy {
     /// Returns the policy for a new connection, and a flag that is set when the connection must be
     /// closed.
-    pub fn new(min_interval: Duration, clock: Clock, send_limit: SendLimit) -> (Self, Arc<AtomicBool>) {
+    pub(crate) fn new(min_interval: Duration, clock: Clock, send_limit: SendLimit) -> (Self, Arc<AtomicBool>) {
         let is_violated = Arc::<AtomicBool>::default();
         (
             Self { min_interval, clock, send_limit, last_ping: None, strikes: 0, is_violated: is_violated.clone() },
@@ -51,7 +51,7 @@ impl PingPolicy {
     }
 
     /// Records a ping from the client.
-    pub fn on_ping(&mut self) {
+    pub(crate) fn on_ping(&mut self) {
         let now = self.clock.now();
         let last_ping = self.last_ping.replace(now);
         if self.send_limit.take_has_responded() {
@@ -68,7 +68,7 @@ impl PingPolicy {
 
 /// Sends GOAWAY and closes the connection. No other frame is half written, because a response would
 /// have reset the strikes.
-pub async fn send_goaway<S: AsyncRead + AsyncWrite + Unpin>(mut socket: CoalescingSocket<S>) {
+pub(crate) async fn send_goaway<S: AsyncRead + AsyncWrite + Unpin>(mut socket: CoalescingSocket<S>) {
     let close = async {
         let mut rest = GOAWAY;
         while !rest.is_empty() {

@@ -88,7 +88,7 @@ const THROTTLED_ROUND_MAX: Duration = Duration::from_millis(20);
 
 /// Schedules the connections of one thread.
 #[derive(Clone)]
-pub struct Scheduler {
+pub(crate) struct Scheduler {
     primary: Arc<ThreadState>,
     /// The thread that runs heavy connections.
     offload: Arc<ThreadState>,
@@ -153,7 +153,7 @@ struct TaskSet {
 
 /// The handle for spawning a connection's tasks. Clones refer to the same connection.
 #[derive(Clone)]
-pub struct ConnQueue(Arc<Connection>);
+pub(crate) struct ConnQueue(Arc<Connection>);
 
 struct Connection {
     scheduler: Scheduler,
@@ -202,14 +202,14 @@ struct Task {
 
 impl Scheduler {
     /// Starts a scheduler on a single-threaded `runtime`. Heavy connections run on `offload`.
-    pub fn start(runtime: &Handle, offload: &Handle, clock: &Clock) -> Self {
+    pub(crate) fn start(runtime: &Handle, offload: &Handle, clock: &Clock) -> Self {
         let [primary, offload] = [runtime, offload].map(|runtime| ThreadState::start(runtime, clock.clone()));
         Self { primary, offload }
     }
 
     /// Starts a scheduler for unauthenticated peer connections, limited to a small share of the
     /// Raft runtime.
-    pub fn start_throttled(runtime: &Handle, clock: &Clock) -> Self {
+    pub(crate) fn start_throttled(runtime: &Handle, clock: &Clock) -> Self {
         let thread = Arc::new(ThreadState::new(clock.clone()));
         drop(runtime.spawn(tokio::task::coop::unconstrained(run_throttled(ShutdownGuard(thread.clone())))));
         Self { primary: thread.clone(), offload: thread }
@@ -217,18 +217,18 @@ impl Scheduler {
 
     /// Drops all tasks. Call this before the offload runtime stops, because tasks may hold its
     /// timers.
-    pub fn shutdown(&self) {
+    pub(crate) fn shutdown(&self) {
         self.primary.shutdown();
     }
 
     /// Creates the task queue of a new connection.
-    pub fn new_queue(&self) -> ConnQueue {
+    pub(crate) fn new_queue(&self) -> ConnQueue {
         let (is_offloaded, penalty, turns, is_closed, ready) = Default::default();
         ConnQueue(Arc::new(Connection { scheduler: self.clone(), is_offloaded, penalty, turns, is_closed, ready }))
     }
 
     /// Waits until each new connection that is runnable now has had a turn.
-    pub async fn wait_for_new_connections(&self) {
+    pub(crate) async fn wait_for_new_connections(&self) {
         let (marker, reached) = oneshot::channel::<()>();
         self.new_queue().spawn(async move { drop(marker) });
         // A shutdown drops the marker too.
@@ -451,7 +451,7 @@ impl Connection {
 
 impl ConnQueue {
     /// Spawns a task. It is dropped when the runtime shuts down.
-    pub fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
         let task = {
             let mut tasks = self.0.scheduler.primary.tasks.lock();
             if tasks.is_shut_down {
@@ -471,7 +471,7 @@ impl ConnQueue {
     }
 
     /// Marks the connection as closed. From now on, a runnable task is dropped instead of polled.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         self.0.is_closed.store(true, Ordering::Relaxed);
     }
 }

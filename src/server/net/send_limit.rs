@@ -65,7 +65,7 @@ const SLICE_BYTES_MIN: usize = 4 << 10;
 
 /// Tracks the unsent response bytes of one connection. Clones share the same state.
 #[derive(Clone)]
-pub struct SendLimit(Arc<Connection>);
+pub(crate) struct SendLimit(Arc<Connection>);
 
 struct Connection {
     budget: ResponseBudget,
@@ -90,29 +90,29 @@ struct Stream {
 
 impl SendLimit {
     /// Creates the limit for a new connection.
-    pub fn new(budget: ResponseBudget) -> Self {
+    pub(crate) fn new(budget: ResponseBudget) -> Self {
         let (bytes, released_bytes, has_responded, below_hard_limit, large_frames) = Default::default();
         Self(Arc::new(Connection { budget, bytes, released_bytes, has_responded, below_hard_limit, large_frames }))
     }
 
     /// Returns a weak handle for the code that writes to or closes the connection.
-    pub fn monitor(&self) -> SendMonitor {
+    pub(crate) fn monitor(&self) -> SendMonitor {
         SendMonitor(Arc::downgrade(&self.0))
     }
 
     /// Returns true if response data was produced since the previous call, or is still unsent.
-    pub fn take_has_responded(&self) -> bool {
+    pub(crate) fn take_has_responded(&self) -> bool {
         self.0.has_responded.swap(false, Ordering::Relaxed) || self.0.bytes.load(Ordering::Relaxed) > 0
     }
 
     /// Returns true if a call is in flight. Each call holds a reference, in addition to those of
     /// the service and the ping policy.
-    pub fn has_calls(&self) -> bool {
+    pub(crate) fn has_calls(&self) -> bool {
         Arc::strong_count(&self.0) > 2
     }
 
     /// Applies the connection's limits to a response body.
-    pub fn wrap(&self, body: Body) -> LimitedBody {
+    pub(crate) fn wrap(&self, body: Body) -> LimitedBody {
         self.0.has_responded.store(true, Ordering::Relaxed);
         LimitedBody { body, connection: self.0.clone(), stream: None, frames: 0, untracked_bytes: 0, unblocked: None }
     }
@@ -144,7 +144,7 @@ impl Connection {
 /// Observes a connection's unsent frames. The reference is weak, because strong references count as
 /// calls.
 #[derive(Clone, Default)]
-pub struct SendMonitor(Weak<Connection>);
+pub(crate) struct SendMonitor(Weak<Connection>);
 
 impl SendMonitor {
     fn sample(&self) -> Option<(usize, usize, bool)> {
@@ -156,7 +156,7 @@ impl SendMonitor {
 
     /// Returns an owned reference to `bytes` if the slice is large enough and lies within an
     /// indexed frame.
-    pub fn find_slice(&self, bytes: &[u8]) -> Option<FrameSlice> {
+    pub(crate) fn find_slice(&self, bytes: &[u8]) -> Option<FrameSlice> {
         if bytes.len() < SLICE_BYTES_MIN {
             return None;
         }
@@ -171,7 +171,7 @@ impl SendMonitor {
 
     /// Completes if the client has stalled and the member needs the memory of its responses. The caller
     /// then closes the connection, because frames queued in `h2` cannot be reclaimed otherwise.
-    pub async fn wait_stalled(self, timeout: Duration) {
+    pub(crate) async fn wait_stalled(self, timeout: Duration) {
         tokio::select! {
             () = self.wait_stalled_over_budget(timeout) => {}
             () = self.wait_stalled_in_shortage() => {}
@@ -217,14 +217,14 @@ struct TrackedFrame {
 }
 
 /// A slice of a frame. The whole frame stays charged until its last slice is dropped.
-pub struct FrameSlice {
+pub(crate) struct FrameSlice {
     frame: Arc<TrackedFrame>,
     range: Range<usize>,
 }
 
 impl FrameSlice {
     /// Skips up to `count` bytes and returns the number skipped.
-    pub fn advance(&mut self, count: usize) -> usize {
+    pub(crate) fn advance(&mut self, count: usize) -> usize {
         let count = count.min(self.range.len());
         self.range.start += count;
         count
@@ -263,7 +263,7 @@ impl Drop for TrackedFrame {
 }
 
 /// A response body that is subject to a [`SendLimit`].
-pub struct LimitedBody {
+pub(crate) struct LimitedBody {
     body: Body,
     connection: Arc<Connection>,
     /// Allocated for the first tracked frame.

@@ -46,7 +46,7 @@ impl Drop for SocketFile {
 ///
 /// # Errors
 /// Returns the OS error, annotated with the address.
-pub fn bind(address: &Address, reuse_port: bool) -> io::Result<BoundSocket> {
+pub(crate) fn bind(address: &Address, reuse_port: bool) -> io::Result<BoundSocket> {
     match address {
         Address::Tcp(address) => {
             let with_context = |error: io::Error| {
@@ -139,7 +139,7 @@ impl BoundSocket {
     ///
     /// # Errors
     /// Returns the OS error.
-    pub fn listen(self) -> io::Result<Listener> {
+    pub(crate) fn listen(self) -> io::Result<Listener> {
         Ok(match self {
             Self::Tcp(listener, _) => Listener::Tcp(TcpListener::from_std(listener)?),
             Self::Unix(listener, file) => Listener::Unix(UnixListener::from_std(listener)?, file),

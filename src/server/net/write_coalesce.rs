@@ -49,7 +49,7 @@ const CHUNK_BYTES_MAX: usize = 8 << 10;
 const BLOCKED_READ_BYTES_MAX: usize = 64 << 10;
 
 /// The plaintext or TLS socket that `hyper` uses. Clones share the same socket.
-pub struct CoalescingSocket<S>(Arc<Mutex<Inner<S>>>);
+pub(crate) struct CoalescingSocket<S>(Arc<Mutex<Inner<S>>>);
 
 impl<S> Clone for CoalescingSocket<S> {
     fn clone(&self) -> Self {
@@ -85,7 +85,7 @@ struct Turn {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> CoalescingSocket<S> {
     /// Wraps a connected socket. `traffic` counts plaintext bytes.
-    pub fn new(socket: S, traffic: Option<TrafficCounters>, monitor: SendMonitor, clock: Clock) -> Self {
+    pub(crate) fn new(socket: S, traffic: Option<TrafficCounters>, monitor: SendMonitor, clock: Clock) -> Self {
         let socket = TokioIo::new(CountingSocket { socket, traffic, read_bytes: 0 });
         Self(Arc::new(Mutex::new(Inner {
             socket,
@@ -100,13 +100,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CoalescingSocket<S> {
     }
 
     /// Returns true once the remote end has closed its write side.
-    pub fn is_eof(&self) -> bool {
+    pub(crate) fn is_eof(&self) -> bool {
         self.0.lock().is_eof
     }
 
     /// Ends the turn and writes the queued data. If the socket is full, the task is woken when it
     /// becomes writable.
-    pub fn drain(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    pub(crate) fn drain(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut inner = self.0.lock();
         inner.turn = Turn::default();
         let drained = inner.poll_drain(cx);
@@ -128,12 +128,12 @@ pub struct TrafficCounters {
     /// Bytes written.
     pub sent: IntCounter,
     /// The connection's own counters, if statistics are enabled.
-    pub per_connection: Option<Arc<ConnCounters>>,
+    pub(crate) per_connection: Option<Arc<ConnCounters>>,
 }
 
 impl TrafficCounters {
     /// Returns counters for one connection, which are not exported as metrics.
-    pub fn unregistered() -> Self {
+    pub(crate) fn unregistered() -> Self {
         let counter = || IntCounter::new("bytes", "Bytes.").expect("the name is valid");
         Self { received: counter(), sent: counter(), per_connection: None }
     }

@@ -8,7 +8,7 @@ use std::io::IoSlice;
 use super::send_limit::FrameSlice;
 
 /// Capacity limit of the copy buffer.
-pub const COPIED_BYTES_MAX: usize = 64 << 10;
+pub(crate) const COPIED_BYTES_MAX: usize = 64 << 10;
 
 thread_local! {
     /// A copy buffer that the connections of this thread reuse. Allocating one per turn costs as
@@ -19,7 +19,7 @@ thread_local! {
 
 /// Unsent bytes in write order. An empty queue holds no allocation.
 #[derive(Default)]
-pub struct WriteQueue {
+pub(crate) struct WriteQueue {
     copied: Vec<u8>,
     /// Non-empty frame slices, each with the offset in `copied` that it precedes. The offsets never
     /// decrease.
@@ -30,17 +30,17 @@ pub struct WriteQueue {
 
 impl WriteQueue {
     /// Returns the number of queued bytes.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Returns true if the copy buffer is full.
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.copied.len() >= COPIED_BYTES_MAX
     }
 
     /// Copies as much of `bytes` as fits, and returns that length.
-    pub fn push_copy(&mut self, bytes: &[u8]) -> usize {
+    pub(crate) fn push_copy(&mut self, bytes: &[u8]) -> usize {
         if self.copied.capacity() == 0 && !bytes.is_empty() {
             self.copied = SPARE_BUFFER.take();
         }
@@ -51,7 +51,7 @@ impl WriteQueue {
     }
 
     /// Queues a non-empty frame slice without copying it, and returns its length.
-    pub fn push_slice(&mut self, part: FrameSlice) -> usize {
+    pub(crate) fn push_slice(&mut self, part: FrameSlice) -> usize {
         let count = part.as_ref().len();
         self.parts.push_back((self.copied.len(), part));
         self.bytes += count;
@@ -59,12 +59,12 @@ impl WriteQueue {
     }
 
     /// Returns the queued bytes if they are all in the copy buffer.
-    pub fn as_contiguous(&self) -> Option<&[u8]> {
+    pub(crate) fn as_contiguous(&self) -> Option<&[u8]> {
         self.parts.is_empty().then_some(&self.copied)
     }
 
     /// Returns the queued bytes as non-empty slices for a vectored write.
-    pub fn slices(&self) -> Vec<IoSlice<'_>> {
+    pub(crate) fn slices(&self) -> Vec<IoSlice<'_>> {
         let (mut slices, mut start) = (Vec::with_capacity(2 * self.parts.len() + 1), 0);
         for (offset, part) in &self.parts {
             slices.extend([&self.copied[start..*offset], part.as_ref()].map(IoSlice::new));
@@ -76,7 +76,7 @@ impl WriteQueue {
     }
 
     /// Removes the first `count` bytes. Requires `count <= self.bytes()`.
-    pub fn advance(&mut self, mut count: usize) {
+    pub(crate) fn advance(&mut self, mut count: usize) {
         self.bytes -= count;
         // Subtract the consumed frame slices, so that `count` ends up as an offset in `copied`.
         while let Some((offset, part)) = self.parts.front_mut()
@@ -99,7 +99,7 @@ impl WriteQueue {
 
     /// Returns the allocated capacity.
     #[cfg(test)]
-    pub fn capacity(&self) -> usize {
+    pub(crate) fn capacity(&self) -> usize {
         self.copied.capacity() + self.parts.capacity()
     }
 }

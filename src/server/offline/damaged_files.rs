@@ -61,7 +61,7 @@ pub(super) fn load(member: &StoppedMember, after: u64) -> io::Result<Option<(Loa
 
 impl Losses {
     /// Notes the transactions in `entry`, which follows `applied_state`, that may depend on a loss.
-    pub fn observe(&mut self, entry: &LogEntry, applied_state: &AppliedState) -> io::Result<()> {
+    pub(crate) fn observe(&mut self, entry: &LogEntry, applied_state: &AppliedState) -> io::Result<()> {
         for command in applied_state.clone().advance_raw(entry.clone())? {
             self.revision_max += 1;
             let mut keys = BTreeSet::new();
@@ -99,7 +99,7 @@ impl Losses {
     }
 
     /// Returns `store` without the placeholders, and a description of each loss.
-    pub fn remove_from(self, store: Store, member: &StoppedMember) -> io::Result<(Store, Vec<String>)> {
+    pub(crate) fn remove_from(self, store: Store, member: &StoppedMember) -> io::Result<(Store, Vec<String>)> {
         if self.values.is_empty() && self.revisions.is_empty() {
             return Ok((store, Vec::new()));
         }

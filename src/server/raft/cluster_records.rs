@@ -11,18 +11,18 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// Returns the record under `key`, if there is one that this release can read.
-pub fn read<T: DeserializeOwned>(store: &Store, key: u64) -> Option<T> {
+pub(crate) fn read<T: DeserializeOwned>(store: &Store, key: u64) -> Option<T> {
     decode(&store.member(key)?)
 }
 
 /// Returns the command that stores `record` under `key`.
-pub fn write<T: Serialize>(key: u64, record: &T) -> Command {
+pub(crate) fn write<T: Serialize>(key: u64, record: &T) -> Command {
     let text = serde_json::to_string(record).expect("records serialize to JSON");
     Command::Publish(pb::Member { id: key, client_ur_ls: vec![text], ..pb::Member::default() })
 }
 
 /// Returns the record that `command` stores under `key`, if it does.
-pub fn written_by<T: DeserializeOwned>(command: &Command, key: u64) -> Option<T> {
+pub(crate) fn written_by<T: DeserializeOwned>(command: &Command, key: u64) -> Option<T> {
     match command.split_caller().1 {
         Command::Publish(member) if member.id == key => decode(member),
         _ => None,

@@ -16,13 +16,13 @@ pub(super) struct Exit {
 }
 
 impl Exit {
-    pub fn new(replica: &Arc<Replica>) -> Self {
+    pub(crate) fn new(replica: &Arc<Replica>) -> Self {
         Self { replica: replica.clone(), exit_reason: channel::Sender::new(None) }
     }
 
     /// Stops a failed member whose process keeps running: rejects commands, ends the watches,
     /// resolves [`Exit::failed`] and stops Raft.
-    pub async fn halt(&self, reason: String) {
+    pub(crate) async fn halt(&self, reason: String) {
         self.replica.applier.close();
         self.replica.applier.hub.close(tonic::Status::unavailable("etcdserver: server stopped"));
         self.fail_with(reason);
@@ -32,7 +32,7 @@ impl Exit {
     }
 
     /// Makes [`Exit::failed`] resolve with `reason`. Only the first reason is kept.
-    pub fn fail_with(&self, reason: String) {
+    pub(crate) fn fail_with(&self, reason: String) {
         // A recorded failure is the cause of any error that openraft reports afterwards.
         let reason = member_scope::failure().unwrap_or(reason);
         self.exit_reason.send_if_modified(|exit_reason| {
@@ -44,7 +44,7 @@ impl Exit {
 
     /// Waits until this member must exit, and returns the reason: Raft or its storage has failed, a
     /// guard has tripped, or the cluster has removed the member.
-    pub async fn failed(&self) -> String {
+    pub(crate) async fn failed(&self) -> String {
         let mut exit_reason = self.exit_reason.subscribe();
         match exit_reason.wait_for(Option::is_some).await.map(|reason| reason.clone()) {
             Ok(Some(reason)) => reason,
@@ -53,7 +53,7 @@ impl Exit {
     }
 
     /// Returns true if [`Exit::failed`] resolved because this member was removed from the cluster.
-    pub fn was_removed(&self) -> bool {
+    pub(crate) fn was_removed(&self) -> bool {
         self.exit_reason.borrow().as_deref() == Some(REMOVED)
     }
 }

@@ -37,7 +37,7 @@ impl Node {
     }
 
     /// Returns 5 s plus two election timeouts, like etcd's `ReqTimeout`.
-    pub fn request_timeout(&self) -> Duration {
+    pub(crate) fn request_timeout(&self) -> Duration {
         self.replica.request_timeout()
     }
 
@@ -69,7 +69,7 @@ impl Node {
     }
 
     /// Returns true if member `id` has been removed from the cluster.
-    pub fn is_removed(&self, id: u64) -> bool {
+    pub(crate) fn is_removed(&self, id: u64) -> bool {
         self.replica.is_removed(id)
     }
 
@@ -85,7 +85,7 @@ impl Node {
 
     /// Waits until the connected members have applied what this member has, but for at most one
     /// heartbeat interval.
-    pub async fn await_peers_applied(&self) {
+    pub(crate) async fn await_peers_applied(&self) {
         self.replica.await_peers_applied().await;
     }
 
@@ -101,7 +101,7 @@ impl Node {
 
     /// Stops a failed member whose process keeps running: rejects commands, ends the watches,
     /// resolves [`Node::failed`] and stops Raft.
-    pub async fn halt(&self, reason: String) {
+    pub(crate) async fn halt(&self, reason: String) {
         self.exit.halt(reason).await;
     }
 
@@ -132,18 +132,22 @@ impl Node {
     }
 
     /// Returns the leader's peer, if another member is the leader.
-    pub fn leader_peer(&self) -> Option<Arc<transport::Peer>> {
+    pub(crate) fn leader_peer(&self) -> Option<Arc<transport::Peer>> {
         self.tracker.leader_peer()
     }
 
     /// Awaits `response`, or returns `None` as soon as `leader` is no longer the leader.
-    pub fn while_led_by<T>(&self, leader: u64, response: impl Future<Output = T>) -> impl Future<Output = Option<T>> {
+    pub(crate) fn while_led_by<T>(
+        &self,
+        leader: u64,
+        response: impl Future<Output = T>,
+    ) -> impl Future<Output = Option<T>> {
         // An `async fn` would store the argument twice.
         self.tracker.while_led_by(leader, response)
     }
 
     /// Waits up to `max_wait` for a leadership change.
-    pub async fn await_leader_change(&self, max_wait: Duration) {
+    pub(crate) async fn await_leader_change(&self, max_wait: Duration) {
         self.tracker.await_leader_change(max_wait).await;
     }
 
@@ -163,19 +167,19 @@ impl Node {
 
     /// Waits until the local state includes everything committed before the call, so that a
     /// subsequent read is linearizable.
-    pub async fn read_barrier(&self) -> Result<(), Error> {
+    pub(crate) async fn read_barrier(&self) -> Result<(), Error> {
         self.reads.read_barrier().await
     }
 
     /// Returns true if `vote`, sent in a request by member `from`, confirms that this member was
     /// still the leader at that time.
-    pub fn is_leadership_confirmed_by(&self, from: u64, vote: Option<peer::Ballot>) -> bool {
+    pub(crate) fn is_leadership_confirmed_by(&self, from: u64, vote: Option<peer::Ballot>) -> bool {
         self.reads.is_leadership_confirmed_by(from, vote)
     }
 
     /// Confirms that this member was the leader at the time of the call, even if the process was
     /// just paused for minutes with requests queued.
-    pub async fn confirm_leadership(&self) -> Option<Duration> {
+    pub(crate) async fn confirm_leadership(&self) -> Option<Duration> {
         self.leader_checks.confirm_leadership().await
     }
 
@@ -187,7 +191,7 @@ impl Node {
 
     /// Like [`Node::propose`], but requires uninterrupted leadership until the command is in the
     /// log.
-    pub async fn propose_as_leader(&self, command: Command) -> Result<ApplyResult, Error> {
+    pub(crate) async fn propose_as_leader(&self, command: Command) -> Result<ApplyResult, Error> {
         self.proposer.propose_as_leader(command).await
     }
 
@@ -197,12 +201,12 @@ impl Node {
     }
 
     /// Returns this member's overdue operation, if it has one.
-    pub fn hang(&self) -> Option<Hang> {
+    pub(crate) fn hang(&self) -> Option<Hang> {
         self.hang_monitor.hang()
     }
 
     /// Returns true if member `id`, which may be this one, last reported a hung disk.
-    pub fn is_disk_hung(&self, id: u64) -> bool {
+    pub(crate) fn is_disk_hung(&self, id: u64) -> bool {
         self.hang_monitor.is_disk_hung(id)
     }
 
@@ -217,7 +221,7 @@ impl Node {
     }
 
     /// Transfers leadership before a shutdown, if this member is the leader.
-    pub async fn resign_leadership(&self, timeout: Duration) {
+    pub(crate) async fn resign_leadership(&self, timeout: Duration) {
         self.transfer.resign_leadership(timeout).await;
     }
 
@@ -258,7 +262,7 @@ impl Node {
     }
 
     /// Returns true if all other voters have been connected long enough for a membership change.
-    pub fn is_fully_connected(&self) -> bool {
+    pub(crate) fn is_fully_connected(&self) -> bool {
         self.membership.is_fully_connected()
     }
 
@@ -269,13 +273,13 @@ impl Node {
     }
 
     /// Merges the acknowledgements in an admitted `Confirm` request.
-    pub fn handle_ack_report(&self, request: &peer::ConfirmRequest) {
+    pub(crate) fn handle_ack_report(&self, request: &peer::ConfirmRequest) {
         self.rollback_guard.handle_ack_report(request);
     }
 
     /// Checks that a message is addressed to this member and cluster, that it comes from the
     /// claimed sender, and that the two members may take part in Raft together.
-    pub async fn admit(&self, envelope: Option<&Envelope>) -> Result<(), Rejection> {
+    pub(crate) async fn admit(&self, envelope: Option<&Envelope>) -> Result<(), Rejection> {
         self.peer_auth.admit(envelope).await
     }
 
@@ -286,28 +290,28 @@ impl Node {
     }
 
     /// Records a call from the etcd member `from`, which stops this member if that is a former peer.
-    pub fn record_etcd_call(&self, cluster_id: u64, from: u64) {
+    pub(crate) fn record_etcd_call(&self, cluster_id: u64, from: u64) {
         self.second_cluster_guard.record_call(cluster_id, from);
     }
 
     /// Adds `urls` to the next lookup, for a wiped member whose `--initial-cluster` names no
     /// running member.
-    pub fn suggest_contacts<'a>(&self, urls: impl Iterator<Item = &'a String>) {
+    pub(crate) fn suggest_contacts<'a>(&self, urls: impl Iterator<Item = &'a String>) {
         self.peer_auth.suggest_contacts(urls);
     }
 
     /// Streams the latest snapshot to a peer that needs the state up to at least `index`.
-    pub async fn handle_fetch(&self, request: peer::FetchRequest) -> Result<ChunkStream, Error> {
+    pub(crate) async fn handle_fetch(&self, request: peer::FetchRequest) -> Result<ChunkStream, Error> {
         self.resync.handle_fetch(request).await
     }
 
     /// Commits a no-op entry, and returns an applied index at or after it.
-    pub async fn handle_barrier(&self) -> Result<u64, Error> {
+    pub(crate) async fn handle_barrier(&self) -> Result<u64, Error> {
         self.resync.handle_barrier().await
     }
 
     /// Returns this member's live records in the requested range, up to a size limit.
-    pub async fn handle_records(&self, request: &RecordsRequest) -> Result<RecordsResponse, Error> {
+    pub(crate) async fn handle_records(&self, request: &RecordsRequest) -> Result<RecordsResponse, Error> {
         self.resync.handle_records(request).await
     }
 }

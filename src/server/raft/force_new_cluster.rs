@@ -26,7 +26,7 @@ use super::log_store::{LogStore, save_self_vote, start_log_after};
 ///
 /// # Errors
 /// Fails on I/O errors.
-pub fn make_single_member(
+pub(crate) fn make_single_member(
     member_id: u64,
     peer_urls: Vec<String>,
     wal: &Arc<Wal>,

@@ -58,7 +58,7 @@ pub(super) struct Proposer {
 }
 
 impl Proposer {
-    pub fn new(
+    pub(crate) fn new(
         replica: &Arc<Replica>,
         tracker: &Arc<LeaderTracker>,
         reads: &Arc<Reads>,
@@ -80,7 +80,7 @@ impl Proposer {
     ///
     /// # Errors
     /// Each [`Error`] variant documents whether the command may still have been applied.
-    pub async fn propose(&self, command: Command) -> Result<ApplyResult, Error> {
+    pub(crate) async fn propose(&self, command: Command) -> Result<ApplyResult, Error> {
         let (op, started) = (metrics::op(&command), self.replica.meter().clock.now());
         let format = command.entry_format();
         if format > FIRST_ENTRY_FORMAT {
@@ -103,7 +103,7 @@ impl Proposer {
 
     /// Returns the delay for a write if history grows faster than the flusher writes it. The
     /// delay grows with the excess until the two rates match.
-    pub fn write_stall(&self) -> Option<Duration> {
+    pub(crate) fn write_stall(&self) -> Option<Duration> {
         let (history_limit, heap_bytes) = (self.replica.options.history_bytes?, self.replica.store().unflushed_bytes());
         let allowed = write_stall::write_stall_bytes(
             history_limit,
@@ -120,7 +120,7 @@ impl Proposer {
     ///
     /// # Errors
     /// [`Error::NotLeader`], or any error of [`Proposer::propose`].
-    pub async fn propose_as_leader(&self, command: Command) -> Result<ApplyResult, Error> {
+    pub(crate) async fn propose_as_leader(&self, command: Command) -> Result<ApplyResult, Error> {
         if !self.tracker.is_leader() {
             return Err(Error::NotLeader);
         }
@@ -148,19 +148,19 @@ impl Proposer {
     }
 
     /// Returns the number of commands waiting to be applied.
-    pub fn proposals_pending(&self) -> usize {
+    pub(crate) fn proposals_pending(&self) -> usize {
         self.batcher.waiting() + self.leader_batcher.waiting()
     }
 
     /// Delivers the batches of client commands. Runs once per member.
-    pub async fn run_batches(&self) {
+    pub(crate) async fn run_batches(&self) {
         // During a write stall, apply may pause per entry, so more entries only add delay.
         let may_overlap = || self.write_stall().is_none();
         self.batcher.run(may_overlap, |sequence, proposal| self.deliver(sequence, proposal)).await;
     }
 
     /// Delivers the leader-only batches. Runs once per member.
-    pub async fn run_leader_batches(&self) {
+    pub(crate) async fn run_leader_batches(&self) {
         // These batches must never be proposed again, and without overlap none is overtaken.
         self.leader_batcher.run(|| false, |_, proposal| self.deliver_as_leader(proposal)).await;
     }
@@ -204,7 +204,7 @@ impl Proposer {
     ///
     /// # Errors
     /// Fails if this member is shutting down or has failed.
-    pub async fn accept_forwarded(&self, proposal: Proposal) -> Result<bool, Error> {
+    pub(crate) async fn accept_forwarded(&self, proposal: Proposal) -> Result<bool, Error> {
         if !self.tracker.is_leader() {
             return Ok(false);
         }
@@ -248,7 +248,7 @@ impl Proposer {
 
     /// Passes the commit index from a leader's response to Raft, as an empty AppendEntries request.
     /// Committed entries that have not arrived yet are applied on arrival.
-    pub fn advance_commit(&self, leader: u64, committed: Option<peer::LogId>) {
+    pub(crate) fn advance_commit(&self, leader: u64, committed: Option<peer::LogId>) {
         let Some(vote) = self.replica.log_store.vote() else { return };
         // A response must never make this member follow a different leader or term.
         let committed = committed.filter(|committed| vote == Vote::new_committed(committed.term, leader));

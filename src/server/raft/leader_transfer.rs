@@ -36,7 +36,7 @@ pub(super) struct LeaderTransfer {
 }
 
 impl LeaderTransfer {
-    pub fn new(replica: &Arc<Replica>, tracker: &Arc<LeaderTracker>, hang_monitor: &Arc<HangMonitor>) -> Self {
+    pub(crate) fn new(replica: &Arc<Replica>, tracker: &Arc<LeaderTracker>, hang_monitor: &Arc<HangMonitor>) -> Self {
         Self {
             replica: replica.clone(),
             tracker: tracker.clone(),
@@ -47,7 +47,7 @@ impl LeaderTransfer {
 
     /// Transfers leadership to member `to` and waits until it is the leader.
     /// The caller must keep `to` a voter meanwhile.
-    pub async fn transfer_to(&self, to: u64) -> Result<(), Error> {
+    pub(crate) async fn transfer_to(&self, to: u64) -> Result<(), Error> {
         if to == self.replica.identity.member_id {
             return Ok(());
         }
@@ -87,19 +87,19 @@ impl LeaderTransfer {
     }
 
     /// Records that a transfer is about to leave this member without a leader for a moment.
-    pub fn record_transfer(&self) {
+    pub(crate) fn record_transfer(&self) {
         *self.transfer_seen_at.lock() = Some(self.replica.meter().clock.now());
     }
 
     /// Returns true if a transfer has started and its time limit has not passed.
-    pub fn has_recent_transfer(&self) -> bool {
+    pub(crate) fn has_recent_transfer(&self) -> bool {
         let age = self.transfer_seen_at.lock().and_then(|at| self.replica.meter().clock.now().checked_sub(at));
         age.is_some_and(|age| age < self.replica.election_timeout() * TRANSFER_ELECTION_TIMEOUTS)
     }
 
     /// Transfers leadership before a shutdown, if this member is the leader. Tries the active
     /// voters in turn, starting with the most up-to-date.
-    pub async fn resign_leadership(&self, timeout: Duration) {
+    pub(crate) async fn resign_leadership(&self, timeout: Duration) {
         if !self.tracker.is_leader() {
             return;
         }
@@ -152,7 +152,7 @@ impl LeaderTransfer {
 
     /// Returns true if member `id` is connected, has responded recently and has a working disk.
     /// Meant for the leader, whose heartbeats keep the responses recent.
-    pub fn is_active(&self, id: u64) -> bool {
+    pub(crate) fn is_active(&self, id: u64) -> bool {
         // The lower bound covers several heartbeats, however long their interval is.
         let election_timeout = self.replica.election_timeout();
         let silence_max = HEALTH_INTERVAL.clamp(election_timeout, election_timeout * 5);
@@ -165,7 +165,7 @@ impl LeaderTransfer {
     }
 
     /// Transfers leadership while this member's disk is hung and the others can do without it.
-    pub async fn run_hang_transfers(&self) {
+    pub(crate) async fn run_hang_transfers(&self) {
         let mut hang = self.hang_monitor.watch_hang();
         while hang.wait_for(Option::is_some).await.is_ok() {
             if self.hang_monitor.is_disk_hung(self.replica.identity.member_id) && self.tracker.is_leader() {

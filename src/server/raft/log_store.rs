@@ -136,7 +136,7 @@ impl LogStore {
     /// Sets an observer that sees every append.
     #[cfg(feature = "simulation")]
     #[must_use]
-    pub fn with_observer(self, observer: Option<Arc<dyn super::sim_observer::Observer>>) -> Self {
+    pub(crate) fn with_observer(self, observer: Option<Arc<dyn super::sim_observer::Observer>>) -> Self {
         Self { observer, ..self }
     }
 
@@ -165,7 +165,7 @@ impl LogStore {
     }
 
     /// Returns the index of the last entry, or 0 if there is none.
-    pub fn last_index(&self) -> u64 {
+    pub(crate) fn last_index(&self) -> u64 {
         self.cache.lock().last.map_or(0, |last| last.index)
     }
 
@@ -182,7 +182,7 @@ impl LogStore {
     ///
     /// # Errors
     /// Fails on I/O errors, or if the WAL records the conflicting entry as committed.
-    pub async fn truncate_conflicting_tail(&self, applied: LogId) -> io::Result<()> {
+    pub(crate) async fn truncate_conflicting_tail(&self, applied: LogId) -> io::Result<()> {
         let index = applied.index;
         if index == 0 || index > self.last_index() || self.purged().is_some_and(|purged| purged.index >= index) {
             return Ok(());
@@ -214,23 +214,23 @@ impl LogStore {
 
     /// Returns the latest vote that this member has cast or seen. It is never older than a vote
     /// that was sent to a peer.
-    pub fn vote(&self) -> Option<Vote> {
+    pub(crate) fn vote(&self) -> Option<Vote> {
         self.cache.lock().vote
     }
 
     /// Returns the last log ID that Raft has reported as committed.
-    pub fn committed(&self) -> Option<LogId> {
+    pub(crate) fn committed(&self) -> Option<LogId> {
         self.cache.lock().committed
     }
 
     /// Returns true if the last membership appended since startup, applied or not, has more than
     /// one member.
-    pub fn has_other_members(&self) -> bool {
+    pub(crate) fn has_other_members(&self) -> bool {
         self.cache.lock().has_other_members
     }
 
     /// Returns the last purged log ID.
-    pub fn purged(&self) -> Option<LogId> {
+    pub(crate) fn purged(&self) -> Option<LogId> {
         self.cache.lock().purged
     }
 
@@ -421,7 +421,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 ///
 /// # Errors
 /// Fails on I/O errors.
-pub fn start_log_after(wal: &Wal, member_id: u64, applied: LogId, term: u64) -> io::Result<()> {
+pub(crate) fn start_log_after(wal: &Wal, member_id: u64, applied: LogId, term: u64) -> io::Result<()> {
     save_self_vote(wal, member_id, term.max(applied.leader_id.term))?;
     let purged = encode(&applied);
     wait_for(|done| wal.purge(applied.index, purged, done))
@@ -431,7 +431,7 @@ pub fn start_log_after(wal: &Wal, member_id: u64, applied: LogId, term: u64) -> 
 ///
 /// # Errors
 /// Fails on I/O errors.
-pub fn save_self_vote(wal: &Wal, member_id: u64, term: u64) -> io::Result<()> {
+pub(crate) fn save_self_vote(wal: &Wal, member_id: u64, term: u64) -> io::Result<()> {
     let vote = encode(&Vote::new(term, member_id));
     wait_for(|done| wal.save_vote(vote, done))
 }

@@ -162,7 +162,7 @@ pub(super) struct MembershipChanges {
 }
 
 impl MembershipChanges {
-    pub fn new(
+    pub(crate) fn new(
         replica: &Arc<Replica>,
         tracker: &Arc<LeaderTracker>,
         reads: &Arc<Reads>,
@@ -184,7 +184,7 @@ impl MembershipChanges {
     ///
     /// # Errors
     /// Fails if the change is rejected, or cannot be replicated within the request timeout.
-    pub async fn change_membership(&self, change: Change) -> Result<AppliedChange, ChangeError> {
+    pub(crate) async fn change_membership(&self, change: Change) -> Result<AppliedChange, ChangeError> {
         let operation = async {
             let changed = self.submit_change(&change).await?;
             // A member never receives the entry that removes it.
@@ -296,7 +296,7 @@ impl MembershipChanges {
     ///
     /// # Errors
     /// Fails if the change is rejected or cannot be replicated.
-    pub async fn change_as_leader(&self, change: Change) -> Result<Option<AppliedChange>, ChangeError> {
+    pub(crate) async fn change_as_leader(&self, change: Change) -> Result<Option<AppliedChange>, ChangeError> {
         if !self.tracker.is_leader() {
             return Ok(None);
         }
@@ -357,13 +357,13 @@ impl MembershipChanges {
     }
 
     /// Returns the log ID of the applied membership, or `None` while it is joint.
-    pub fn membership_id(&self) -> Option<LogId> {
+    pub(crate) fn membership_id(&self) -> Option<LogId> {
         let applied = self.replica.applier.cluster_members();
         applied.membership.log_id().filter(|_| !is_joint(applied.membership.membership()))
     }
 
     /// Returns true if the last membership entry in the log, committed or not, is at `id`.
-    pub async fn is_latest_membership(&self, id: LogId) -> Result<bool, error::Error> {
+    pub(crate) async fn is_latest_membership(&self, id: LogId) -> Result<bool, error::Error> {
         let latest = self.replica.raft.with_raft_state(|state| *state.membership_state.effective().log_id());
         Ok(latest.await.map_err(|error| error::Error::Fatal(error.to_string()))? == Some(id))
     }
@@ -377,7 +377,7 @@ impl MembershipChanges {
     ///
     /// # Errors
     /// Fails if the outcome is unknown.
-    pub async fn substitute(
+    pub(crate) async fn substitute(
         &self,
         base: LogId,
         outgoing: Option<u64>,
@@ -659,7 +659,7 @@ impl MembershipChanges {
     }
 
     /// Returns true if all other voters have been connected long enough for a membership change.
-    pub fn is_fully_connected(&self) -> bool {
+    pub(crate) fn is_fully_connected(&self) -> bool {
         self.replica.members().iter().all(|member| member.is_learner || self.is_stable(member.id))
     }
 
@@ -709,7 +709,7 @@ impl MembershipChanges {
 
     /// Promotes members that were added as voters once they have started and caught up, and
     /// completes unfinished joint configurations. Runs on every member but acts only on the leader.
-    pub async fn run_promotions(&self) {
+    pub(crate) async fn run_promotions(&self) {
         loop {
             let target = self.replica.applier.applied_index();
             tokio::time::sleep(self.replica.meter().clock.until_next(PROMOTE_INTERVAL)).await;
@@ -765,7 +765,7 @@ impl MembershipChanges {
 
     /// Writes only the joint configuration of a removal, like a leader that is deposed midway.
     #[cfg(test)]
-    pub async fn begin_removal(&self, id: u64) {
+    pub(crate) async fn begin_removal(&self, id: u64) {
         let (before, nodes) = {
             let cluster_members = self.replica.applier.cluster_members();
             let nodes: BTreeMap<u64, MemberInfo> =
@@ -829,7 +829,7 @@ fn to_wire(change: Change) -> peer::change_request::Change {
 }
 
 /// Decodes a change forwarded by a peer.
-pub fn from_wire(change: peer::change_request::Change) -> Change {
+pub(crate) fn from_wire(change: peer::change_request::Change) -> Change {
     use peer::change_request::Change as Wire;
     match change {
         Wire::Add(request) => Change::Add { peer_urls: request.peer_ur_ls, is_learner: request.is_learner },
@@ -844,7 +844,9 @@ pub fn from_wire(change: peer::change_request::Change) -> Change {
 ///
 /// # Errors
 /// Returns the Raft error if the outcome is unknown.
-pub fn to_response(outcome: Result<Option<AppliedChange>, ChangeError>) -> Result<peer::ChangeResponse, error::Error> {
+pub(crate) fn to_response(
+    outcome: Result<Option<AppliedChange>, ChangeError>,
+) -> Result<peer::ChangeResponse, error::Error> {
     match outcome {
         Ok(None) => Ok(peer::ChangeResponse::default()),
         Ok(Some(AppliedChange { added, index })) => {

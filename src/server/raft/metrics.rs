@@ -39,7 +39,7 @@ impl Meter {
     }
 
     /// Returns the time since `started`, by the meter's clock.
-    pub fn since(&self, started: Duration) -> Duration {
+    pub(crate) fn since(&self, started: Duration) -> Duration {
         self.clock.now().saturating_sub(started)
     }
 
@@ -77,7 +77,12 @@ impl Meter {
 
     /// Counts and logs a range request that took longer than `--warning-apply-duration`.
     /// `size` returns the keys and the bytes of its response.
-    pub fn record_range(&self, took: Duration, request: &pb::RangeRequest, size: impl FnOnce() -> (usize, usize)) {
+    pub(crate) fn record_range(
+        &self,
+        took: Duration,
+        request: &pb::RangeRequest,
+        size: impl FnOnce() -> (usize, usize),
+    ) {
         if took <= self.slow_apply {
             return;
         }
@@ -239,7 +244,7 @@ fn response_bytes(applied: &ApplyResult) -> usize {
 }
 
 /// Returns the metric label of a command.
-pub fn op(command: &Command) -> Op {
+pub(crate) fn op(command: &Command) -> Op {
     match command.split_caller().1 {
         Command::Put(_) => Op::Put,
         Command::DeleteRange(_) => Op::DeleteRange,

@@ -3,16 +3,16 @@
 //! Higher layers use [`Node`] to propose commands, wait on a read barrier and query status. They do
 //! not depend on openraft.
 
-pub mod applier;
-pub mod batcher;
-pub mod cluster_records;
+pub(crate) mod applier;
+pub(crate) mod batcher;
+pub(crate) mod cluster_records;
 pub mod error;
 mod exit;
 mod facade;
 mod failover;
 pub mod force_new_cluster;
 mod forward;
-pub mod guards;
+pub(crate) mod guards;
 mod initialize;
 mod leader_transfer;
 mod leadership;
@@ -25,11 +25,11 @@ pub mod peer_handler;
 pub mod quota;
 mod reads;
 mod replica;
-pub mod resync;
+pub(crate) mod resync;
 #[cfg(feature = "simulation")]
 pub mod sim_observer;
 mod snapshot_install;
-pub mod state_machine;
+pub(crate) mod state_machine;
 mod supervisor;
 #[cfg(test)]
 mod tests;
@@ -91,10 +91,9 @@ use state_machine::StateMachine;
 use transport::restore_digest::Origin;
 use transport::{Dial, Links, Peers, codec};
 
-pub use applier::LeaseObserver;
+pub(crate) use applier::LeaseObserver;
 pub use error::Error;
-pub use guards::hang_monitor::Hang;
-pub use leadership::Leadership;
+pub(crate) use leadership::Leadership;
 pub use options::Options;
 
 /// Handle to the openraft instance.
@@ -152,7 +151,7 @@ impl Identity {
 
     /// Attaches the data directory's member files, and the origin and lineage stored there.
     #[must_use]
-    pub fn with_files(self, files: MemberFiles, origin: Option<Origin>, lineage: Lineage) -> Self {
+    pub(crate) fn with_files(self, files: MemberFiles, origin: Option<Origin>, lineage: Lineage) -> Self {
         self.lineage.send_replace(Some(lineage));
         Self { files: Some(files), origin: origin.map_or_else(OnceLock::new, OnceLock::from), ..self }
     }
@@ -174,7 +173,7 @@ impl Identity {
 
     /// Marks the member as restored from a snapshot and not yet active in its cluster.
     #[must_use]
-    pub fn restored(self) -> Self {
+    pub(crate) fn restored(self) -> Self {
         Self { restore_guard: RestoreGuard::armed(), ..self }
     }
 
@@ -183,7 +182,7 @@ impl Identity {
     ///
     /// # Errors
     /// Fails if the term is too far ahead of this member's term.
-    pub fn check_term(&self, vote: Option<&kelson_base::proto::peer::Ballot>) -> Result<(), codec::Malformed> {
+    pub(crate) fn check_term(&self, vote: Option<&kelson_base::proto::peer::Ballot>) -> Result<(), codec::Malformed> {
         let local_term = self.term.load(Ordering::Acquire);
         match vote {
             Some(vote) if vote.term > local_term.max(PLAUSIBLE_TERM_MAX).saturating_add(TERM_JUMP_MAX) => {
@@ -454,7 +453,7 @@ impl Node {
 
     /// Runs `task` on the current runtime. [`Node::shutdown`] aborts it after Raft has stopped and
     /// before the flusher closes. A panic in it stops the member.
-    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.tasks.lock().push(task::spawn(member_scope::critical_task(Box::pin(task))));
     }
 
@@ -477,7 +476,7 @@ impl Node {
     ///
     /// # Errors
     /// [`Error::Stopped`].
-    pub async fn wait_for_index(&self) -> Result<(), Error> {
+    pub(crate) async fn wait_for_index(&self) -> Result<(), Error> {
         if self.store().is_unloaded() {
             // Boxed to keep this rare path out of every read's future.
             Box::pin(self.replica.await_applied(|| !self.store().is_unloaded())).await?;
@@ -486,7 +485,7 @@ impl Node {
     }
 
     /// Sets the memory left before writes are rejected. Unflushed history may use a fraction of it.
-    pub fn set_spare_memory(&self, bytes: u64) {
+    pub(crate) fn set_spare_memory(&self, bytes: u64) {
         self.replica.applier.spare_bytes.store(bytes, Ordering::Relaxed);
     }
 
@@ -524,7 +523,7 @@ impl Node {
     /// Returns the bytes in use, which count against the quota, for `Maintenance.Status` and
     /// metrics. The files on disk may be larger, by a different amount on each member, but their
     /// size does not count against the quota.
-    pub fn db_bytes(&self) -> u64 {
+    pub(crate) fn db_bytes(&self) -> u64 {
         quota::used_bytes(self.store()).max(SIZE_BYTES_MIN)
     }
 
@@ -539,7 +538,7 @@ impl Node {
     }
 
     /// Returns the options that the node was started with.
-    pub fn options(&self) -> &Options {
+    pub(crate) fn options(&self) -> &Options {
         &self.replica.options
     }
 
@@ -547,7 +546,7 @@ impl Node {
     ///
     /// # Errors
     /// Fails if Raft has stopped.
-    pub async fn adopt_snapshot(&self) -> std::io::Result<()> {
+    pub(crate) async fn adopt_snapshot(&self) -> std::io::Result<()> {
         self.replica.raft.trigger().snapshot().await.map_err(std::io::Error::other)
     }
 
@@ -556,7 +555,7 @@ impl Node {
     ///
     /// # Errors
     /// Fails if Raft has stopped.
-    pub async fn purge_log(&self, index: u64) -> std::io::Result<()> {
+    pub(crate) async fn purge_log(&self, index: u64) -> std::io::Result<()> {
         self.replica.raft.trigger().purge_log(index).await.map_err(std::io::Error::other)
     }
 
@@ -564,7 +563,7 @@ impl Node {
     ///
     /// # Errors
     /// [`Error::Stopped`] if the member shuts down first.
-    pub async fn compaction_done(&self, revision: i64) -> Result<(), Error> {
+    pub(crate) async fn compaction_done(&self, revision: i64) -> Result<(), Error> {
         if !self.replica.storage.flusher.compaction_done(revision).await {
             return Err(Error::Stopped);
         }
@@ -575,7 +574,7 @@ impl Node {
     }
 
     /// Fails the pending commands and rejects new ones.
-    pub fn reject_proposals(&self) {
+    pub(crate) fn reject_proposals(&self) {
         self.replica.applier.close();
     }
 

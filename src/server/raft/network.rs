@@ -737,7 +737,8 @@ mod tests {
 
     use super::*;
     use crate::raft::Identity;
-    use crate::raft::transport::{Dial, DialFuture, Io, TcpDialer};
+    use crate::raft::transport::dial::TcpDialer;
+    use crate::raft::transport::{Dial, DialFuture, Io};
 
     /// Responds to each request only when the next request arrives.
     async fn respond_late(server_io: DuplexStream, received: mpsc::Sender<()>) {

@@ -297,7 +297,7 @@ impl Node {
 
     /// Handles a `Confirm` request. Reports this member's vote and supported entry format. If the
     /// request carries secrets, also confirms the one that this member uses for the caller.
-    pub fn handle_confirm(&self, request: &peer::ConfirmRequest) -> peer::ConfirmResponse {
+    pub(crate) fn handle_confirm(&self, request: &peer::ConfirmRequest) -> peer::ConfirmResponse {
         if request.shown.is_some() {
             self.handshakes.record_received();
         }
@@ -328,7 +328,10 @@ impl Node {
     ///
     /// # Errors
     /// Fails if this member is not the leader, or cannot confirm its leadership in time.
-    pub async fn handle_read_index(&self, request: peer::ReadIndexRequest) -> Result<peer::ReadIndexResponse, Error> {
+    pub(crate) async fn handle_read_index(
+        &self,
+        request: peer::ReadIndexRequest,
+    ) -> Result<peer::ReadIndexResponse, Error> {
         if !self.is_leader() {
             return Err(Error::NotLeader);
         }

@@ -57,7 +57,7 @@ impl Quota {
 impl Node {
     /// Returns true if this member, as a voter, would stop writes that the cluster now accepts: its
     /// disk, its memory or its quota is used up.
-    pub fn would_raise_nospace(&self) -> bool {
+    pub(crate) fn would_raise_nospace(&self) -> bool {
         let is_over_quota =
             self.replica.applier.quota.bytes_max.is_some_and(|bytes_max| used_bytes(self.store()) >= bytes_max);
         (is_over_quota || self.replica.storage.disk_space.is_out_of_space())
@@ -97,19 +97,19 @@ impl Node {
 
 /// Returns the bytes that count against the quota: live data plus history. etcd counts the file
 /// size instead. Here, compaction frees quota without a defragmentation.
-pub fn used_bytes(store: &Store) -> u64 {
+pub(crate) fn used_bytes(store: &Store) -> u64 {
     let sizes = store.sizes();
     sizes.live_bytes + sizes.history_bytes
 }
 
 /// Returns the cost of a put, in bytes.
-pub fn put_cost(request: &pb::PutRequest) -> u64 {
+pub(crate) fn put_cost(request: &pb::PutRequest) -> u64 {
     PUT_OVERHEAD_BYTES + (request.key.len() + request.value.len()) as u64
 }
 
 /// Returns the cost of a transaction's more expensive branch, in bytes, including nested
 /// transactions.
-pub fn txn_cost(request: &pb::TxnRequest) -> u64 {
+pub(crate) fn txn_cost(request: &pb::TxnRequest) -> u64 {
     let branch = |ops: &[pb::RequestOp]| -> u64 {
         ops.iter()
             .map(|op| match &op.request {
@@ -123,7 +123,7 @@ pub fn txn_cost(request: &pb::TxnRequest) -> u64 {
 }
 
 /// Returns the cost of a lease, in bytes.
-pub fn lease_cost() -> u64 {
+pub(crate) fn lease_cost() -> u64 {
     LEASE_BYTES
 }
 

@@ -29,13 +29,13 @@ pub(super) struct SnapshotInstaller {
 }
 
 impl SnapshotInstaller {
-    pub fn new(replica: &Arc<Replica>) -> Self {
+    pub(crate) fn new(replica: &Arc<Replica>) -> Self {
         Self { replica: replica.clone(), install_permit: Arc::new(tokio::sync::Semaphore::new(1)) }
     }
 
     /// Loads a received snapshot, passes it to Raft, and returns the resulting vote.
     /// An unreadable snapshot is rejected here, because a storage error inside Raft is fatal.
-    pub fn install_received(
+    pub(crate) fn install_received(
         &self,
         snapshot: Snapshot,
         vote: Vote,

@@ -38,7 +38,7 @@ const OVERFLOW_POLLS_MAX: u32 = 2000;
 const INSTALL_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The state machine that openraft drives.
-pub struct StateMachine {
+pub(crate) struct StateMachine {
     applier: Arc<Applier>,
     log: LogStore,
     /// The rest of the last log read. These entries are committed, so they never change.
@@ -51,14 +51,14 @@ pub struct StateMachine {
 
 impl StateMachine {
     /// Creates a state machine without backpressure.
-    pub fn new(applier: Arc<Applier>, log: LogStore, snapshots: Snapshots, flusher: Flusher) -> Self {
+    pub(crate) fn new(applier: Arc<Applier>, log: LogStore, snapshots: Snapshots, flusher: Flusher) -> Self {
         Self { applier, log, read_ahead: Vec::new().into_iter(), snapshots, flusher, history_bytes: None }
     }
 
     /// Slows apply down to the flusher's rate, based on the write stall limit
     /// `history_bytes`. This is the only backpressure on a follower that is catching up.
     #[must_use]
-    pub fn with_history_limit(self, history_bytes: Option<usize>) -> Self {
+    pub(crate) fn with_history_limit(self, history_bytes: Option<usize>) -> Self {
         Self { history_bytes, ..self }
     }
 

@@ -97,7 +97,7 @@ impl Node {
 
     /// Returns true if [`Node::failed`] resolved because only part of the cluster was restored, or
     /// its members hold different histories.
-    pub fn has_diverged(&self) -> bool {
+    pub(crate) fn has_diverged(&self) -> bool {
         self.replica.identity.restore_guard.tripped_by().is_some()
             || self.divergence_guard.divergence().is_some()
             || self.handshakes.origin_failure().is_some()
@@ -105,7 +105,7 @@ impl Node {
     }
 
     /// Returns the reason to exit, if this member has no key for the data of its peers.
-    pub fn missing_key(&self) -> Option<String> {
+    pub(crate) fn missing_key(&self) -> Option<String> {
         encryption::failure(&self.replica)
     }
 

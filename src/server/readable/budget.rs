@@ -9,20 +9,20 @@ const OBJECT_BYTES: usize = 640;
 const VALUE_BYTES: usize = 96;
 
 /// The bytes that a tree may still take. Methods return `None` if these do not suffice.
-pub struct Budget(usize);
+pub(crate) struct Budget(usize);
 
 impl Budget {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(TREE_BYTES_MAX)
     }
 
-    pub fn charge(&mut self, objects: usize, values: usize) -> Option<()> {
+    pub(crate) fn charge(&mut self, objects: usize, values: usize) -> Option<()> {
         self.0 = self.0.checked_sub(objects * OBJECT_BYTES + values * VALUE_BYTES)?;
         Some(())
     }
 
     /// Charges an upper bound before parsing. serde_json limits the depth.
-    pub fn parse_json(&mut self, text: &[u8]) -> Option<Value> {
+    pub(crate) fn parse_json(&mut self, text: &[u8]) -> Option<Value> {
         let count = |marks: &[u8]| text.iter().filter(|byte| marks.contains(byte)).count();
         self.charge(count(b"{"), count(b"[,"))?;
         serde_json::from_slice(text).ok()

@@ -33,24 +33,24 @@ const BASE64_BYTES_MIN: usize = 32;
 const KIND_BYTES_MAX: usize = 48;
 
 /// Returns true if `key` ends as the API server's keys of Secrets do: `/secrets/NAMESPACE/NAME`.
-pub fn is_secret_key(key: &[u8]) -> bool {
+pub(crate) fn is_secret_key(key: &[u8]) -> bool {
     key.rsplit(|byte| *byte == b'/').nth(2) == Some(b"secrets")
 }
 
 /// A reference to a Secret has the same kind, but none of these fields. A template of one has no kind.
-pub fn is_secret(object: &Map<String, Value>) -> bool {
+pub(crate) fn is_secret(object: &Map<String, Value>) -> bool {
     let has_kind = object.get("kind").is_some_and(|kind| kind == "Secret" || kind == "SecretList");
     (has_kind && ["metadata", "data", "stringData", "items"].iter().any(|name| object.contains_key(*name)))
         || object.get("stringData").and_then(Value::as_object).is_some_and(|data| data.values().all(Value::is_string))
 }
 
 /// Returns true if `object` is a Secret, or may embed one as an object or in a string.
-pub fn object_has_secret(object: &Map<String, Value>) -> bool {
+pub(crate) fn object_has_secret(object: &Map<String, Value>) -> bool {
     is_secret(object) || object.values().any(|value| tree_has_secret(value, 0))
 }
 
 /// Returns true if `bytes`, which are no object that kelson can decode, may hold a Secret.
-pub fn bytes_have_secret(bytes: &[u8]) -> bool {
+pub(crate) fn bytes_have_secret(bytes: &[u8]) -> bool {
     layer_has_secret(bytes, 0)
 }
 

@@ -14,15 +14,15 @@ const PUBLIC_ANNOTATIONS: [&str; 2] = ["kubernetes.io/service-account.name", "ku
 /// Tags each placeholder with a hash, so that a diff shows a change. The hash has a random key, so
 /// a reader cannot test guesses against it.
 #[derive(Default)]
-pub struct Mask(RandomState);
+pub(crate) struct Mask(RandomState);
 
 impl Mask {
-    pub fn placeholder(&self, bytes: &[u8]) -> String {
+    pub(crate) fn placeholder(&self, bytes: &[u8]) -> String {
         format!("<masked, {} bytes, tag {:08x}>", bytes.len(), self.0.hash_one(bytes) >> 32)
     }
 
     /// Masks a Secret, or the Secrets that another object embeds.
-    pub fn object(&self, object: &mut Map<String, Value>) {
+    pub(crate) fn object(&self, object: &mut Map<String, Value>) {
         if !object_has_secret(object) {
             return;
         }

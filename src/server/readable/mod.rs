@@ -23,7 +23,7 @@ use mask::Mask;
 use protobuf::Envelope;
 
 /// Larger values are not decoded. Kubernetes accepts requests of up to 3 MiB.
-pub const VALUE_BYTES_MAX: usize = 4 << 20;
+pub(crate) const VALUE_BYTES_MAX: usize = 4 << 20;
 /// After this time, a diff is completed without searching for the shortest one.
 const DIFF_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -9,14 +9,14 @@ use super::budget::Budget;
 use super::schema::{self, Empty, Field, Shape};
 use super::wire::{Wire, take_field};
 
-pub const MAGIC: &[u8] = b"k8s\0";
+pub(crate) const MAGIC: &[u8] = b"k8s\0";
 /// The built-in kinds nest about half as deep.
 const DEPTH_MAX: usize = 32;
 /// The fields that all kinds have.
 const ANY_KIND: &str = "meta.k8s.io/v1.PartialObjectMetadata";
 
 /// A stored value: [`MAGIC`], then apimachinery's `runtime.Unknown` with the type and the object.
-pub struct Envelope<'a> {
+pub(crate) struct Envelope<'a> {
     api_version: String,
     kind: String,
     rest: &'a [u8],
@@ -24,18 +24,18 @@ pub struct Envelope<'a> {
 
 impl<'a> Envelope<'a> {
     /// Reads only the type.
-    pub fn parse(value: &'a [u8]) -> Option<Self> {
+    pub(crate) fn parse(value: &'a [u8]) -> Option<Self> {
         let mut rest = value.strip_prefix(MAGIC)?;
         let (1, type_meta) = take_field(&mut rest)? else { return None };
         Some(Self { api_version: type_meta.field(1)?.text()?, kind: type_meta.field(2)?.text()?, rest })
     }
 
-    pub fn decode(self) -> Option<Map<String, Value>> {
+    pub(crate) fn decode(self) -> Option<Map<String, Value>> {
         let message = schema::message(&format!("{}.{}", self.api_version, self.kind))?;
         self.decode_with(message.is_kind.then_some(message.fields.as_slice())?)
     }
 
-    pub fn decode_unknown_kind(self) -> Option<Map<String, Value>> {
+    pub(crate) fn decode_unknown_kind(self) -> Option<Map<String, Value>> {
         self.decode_with(&schema::message(ANY_KIND)?.fields)
     }
 

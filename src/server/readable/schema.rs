@@ -13,13 +13,13 @@ const TABLES: &str = include_str!("fields.txt");
 static MESSAGES: LazyLock<BTreeMap<&str, Message>> =
     LazyLock::new(|| parse(TABLES).expect("the generated tables are well formed"));
 
-pub struct Message {
+pub(crate) struct Message {
     /// True if the message can be stored by itself.
-    pub is_kind: bool,
+    pub(crate) is_kind: bool,
     pub fields: Vec<Field>,
 }
 
-pub struct Field {
+pub(crate) struct Field {
     pub number: u32,
     pub name: &'static str,
     pub shape: Shape,
@@ -28,7 +28,7 @@ pub struct Field {
     pub type_name: &'static str,
 }
 
-pub enum Shape {
+pub(crate) enum Shape {
     One,
     List,
     Map,
@@ -38,7 +38,7 @@ pub enum Shape {
 
 /// The JSON form of a field without content.
 #[derive(PartialEq, Eq)]
-pub enum Empty {
+pub(crate) enum Empty {
     /// The field appears if it is encoded.
     Keep,
     /// A zero value is encoded, but does not appear.
@@ -47,7 +47,7 @@ pub enum Empty {
     Null,
 }
 
-pub fn message(name: &str) -> Option<&'static Message> {
+pub(crate) fn message(name: &str) -> Option<&'static Message> {
     MESSAGES.get(name)
 }
 

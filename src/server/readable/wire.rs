@@ -4,7 +4,7 @@ use prost::encoding::{WireType, decode_key, decode_varint};
 
 /// The encoded value of a field.
 #[derive(Clone, Copy)]
-pub enum Wire<'a> {
+pub(crate) enum Wire<'a> {
     /// The field is not encoded, and reads as the zero value of any type.
     Absent,
     Integer(i64),
@@ -12,7 +12,7 @@ pub enum Wire<'a> {
 }
 
 impl<'a> Wire<'a> {
-    pub fn integer(self) -> Option<i64> {
+    pub(crate) fn integer(self) -> Option<i64> {
         match self {
             Self::Absent => Some(0),
             Self::Integer(integer) => Some(integer),
@@ -20,7 +20,7 @@ impl<'a> Wire<'a> {
         }
     }
 
-    pub fn bytes(self) -> Option<&'a [u8]> {
+    pub(crate) fn bytes(self) -> Option<&'a [u8]> {
         match self {
             Self::Absent => Some(&[]),
             Self::Integer(_) => None,
@@ -28,16 +28,16 @@ impl<'a> Wire<'a> {
         }
     }
 
-    pub fn text(self) -> Option<String> {
+    pub(crate) fn text(self) -> Option<String> {
         Some(String::from_utf8_lossy(self.bytes()?).into_owned())
     }
 
-    pub fn is_zero(self) -> bool {
+    pub(crate) fn is_zero(self) -> bool {
         matches!(self, Self::Absent | Self::Integer(0) | Self::Bytes([]))
     }
 
     /// Returns the last field with this number in a message.
-    pub fn field(self, wanted: u32) -> Option<Self> {
+    pub(crate) fn field(self, wanted: u32) -> Option<Self> {
         let mut rest = self.bytes()?;
         let mut found = Self::Absent;
         while !rest.is_empty() {
@@ -51,7 +51,7 @@ impl<'a> Wire<'a> {
 }
 
 /// Removes the first field from `rest`, and returns its number and value.
-pub fn take_field<'a>(rest: &mut &'a [u8]) -> Option<(u32, Wire<'a>)> {
+pub(crate) fn take_field<'a>(rest: &mut &'a [u8]) -> Option<(u32, Wire<'a>)> {
     let (number, wire_type) = decode_key(rest).ok()?;
     let length = match wire_type {
         WireType::Varint => return Some((number, Wire::Integer(decode_varint(rest).ok()?.cast_signed()))),

@@ -12,7 +12,7 @@ const SIMPLE_KEY_BYTES_MAX: usize = 1000;
 const KEYWORDS: [&str; 17] =
     ["", "~", "=", "<<", "null", "true", "false", "y", "n", "yes", "no", "on", "off", ".nan", ".inf", "-.inf", "+.inf"];
 
-pub fn print(object: &Map<String, Value>) -> Option<String> {
+pub(crate) fn print(object: &Map<String, Value>) -> Option<String> {
     let mut printer = Printer(String::new());
     printer.mapping(object, 0)?;
     printer.new_line(0)?;

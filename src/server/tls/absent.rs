@@ -12,7 +12,7 @@ use std::time::Duration;
 use kelson_base::clock::Clock;
 use kelson_base::config::{self, Config, TlsConfig};
 
-pub use sniff::SniffedStream;
+pub(crate) use sniff::SniffedStream;
 
 /// A TLS configuration error or a failed handshake.
 #[derive(Debug, thiserror::Error)]
@@ -30,7 +30,7 @@ pub enum Error {
 
 impl Error {
     /// Always returns false.
-    pub fn is_hangup(&self) -> bool {
+    pub(crate) fn is_hangup(&self) -> bool {
         false
     }
 }
@@ -63,7 +63,7 @@ impl Acceptor {
     ///
     /// # Errors
     /// None.
-    pub async fn accept_sniffed<S>(
+    pub(crate) async fn accept_sniffed<S>(
         &self,
         _: SniffedStream<S>,
         _: &mut HandshakeInfo,
@@ -101,12 +101,12 @@ pub struct Encrypted;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientIdentity {
     /// The subject's common name.
-    pub common_name: Arc<str>,
+    pub(crate) common_name: Arc<str>,
 }
 
 impl ClientIdentity {
     /// Always returns `None`.
-    pub fn from_stream<S>(_: &S) -> Option<Self> {
+    pub(crate) fn from_stream<S>(_: &S) -> Option<Self> {
         None
     }
 }
@@ -153,10 +153,10 @@ impl Inventory {
     }
 
     /// Does nothing.
-    pub async fn reload(self: Arc<Self>) {}
+    pub(crate) async fn reload(self: Arc<Self>) {}
 }
 
 /// Returns false, because no peer has a certificate.
-pub fn peer_trust_excludes_clients(_: &TlsConfig, _: &TlsConfig) -> bool {
+pub(crate) fn peer_trust_excludes_clients(_: &TlsConfig, _: &TlsConfig) -> bool {
     false
 }

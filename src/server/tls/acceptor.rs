@@ -90,7 +90,7 @@ impl Acceptor {
     ///
     /// # Errors
     /// See [`Acceptor::accept`].
-    pub async fn accept_sniffed<S>(
+    pub(crate) async fn accept_sniffed<S>(
         &self,
         stream: SniffedStream<S>,
         info: &mut HandshakeInfo,

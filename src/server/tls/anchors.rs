@@ -34,7 +34,7 @@ type DerSet = BTreeSet<Vec<u8>>;
 ///
 /// # Errors
 /// Fails if a certificate is corrupt or none is usable. The message is phrased to follow the path.
-pub fn parse(path: &Path, file: &[u8]) -> Result<Vec<Certificate>, String> {
+pub(crate) fn parse(path: &Path, file: &[u8]) -> Result<Vec<Certificate>, String> {
     let (mut anchors, mut skipped) = (Vec::new(), None);
     for (number, block) in (1_usize..).zip(pem::blocks(file)) {
         match Certificate::parse(&block.der) {
@@ -55,12 +55,12 @@ pub fn parse(path: &Path, file: &[u8]) -> Result<Vec<Certificate>, String> {
 }
 
 /// Returns true if `path` names the CA bundle of a distribution.
-pub fn is_system_file(path: &Path) -> bool {
+pub(crate) fn is_system_file(path: &Path) -> bool {
     SYSTEM_FILES.iter().any(|file| path == Path::new(file))
 }
 
 /// Loads the system's CAs. Like Go, it skips certificates that it cannot parse.
-pub fn system() -> Vec<Certificate> {
+pub(crate) fn system() -> Vec<Certificate> {
     let keychain = (!os::is_linux()).then_some(read_keychain);
     let distinct = read_system(env::var_os("SSL_CERT_FILE"), env::var_os("SSL_CERT_DIR"), keychain);
     distinct.iter().filter_map(|der| Certificate::parse(der).ok()).collect()

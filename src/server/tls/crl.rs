@@ -12,14 +12,14 @@ use super::x509::schema::{Signed, TbsCertList, decode, first_value};
 
 /// Revoked serial numbers. As in etcd, the CRL's issuer, signature and dates are not checked.
 #[derive(Debug, Default)]
-pub struct RevocationList {
+pub(crate) struct RevocationList {
     /// Big-endian, without leading zeros.
     serials: HashSet<Vec<u8>>,
 }
 
 impl RevocationList {
     /// Parses one CRL in DER, as etcd does, or several in PEM.
-    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
+    pub(crate) fn parse(bytes: &[u8]) -> Result<Self, String> {
         let serials = der_serials(bytes).or_else(|| pem_serials(bytes));
         let serials =
             serials.ok_or("is not a certificate revocation list; expected DER, or PEM with BEGIN X509 CRL")?;
@@ -27,7 +27,7 @@ impl RevocationList {
     }
 
     /// Returns true if the certificate's serial number is listed.
-    pub fn contains(&self, certificate: &Certificate) -> bool {
+    pub(crate) fn contains(&self, certificate: &Certificate) -> bool {
         self.serials.contains(&certificate.serial)
     }
 }

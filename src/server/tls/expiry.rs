@@ -5,7 +5,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 /// Seconds in a day.
-pub const DAY_SECONDS: i64 = 86_400;
+pub(crate) const DAY_SECONDS: i64 = 86_400;
 /// Warnings begin this long before the expiry. The status page and the alert rules repeat it.
 const NOTICE_SECONDS: i64 = 30 * DAY_SECONDS;
 
@@ -17,7 +17,7 @@ pub struct Expiry {
     /// The flag, with its dashes, or the environment variable that configures the certificate.
     pub source: String,
     /// The subject's common name, or "".
-    pub common_name: String,
+    pub(crate) common_name: String,
     /// The serial number, in hexadecimal.
     pub serial: String,
 }

@@ -37,7 +37,7 @@ const QUEUED_READS_MAX: usize = 1 << 20;
 
 /// A file and the flag that names it.
 #[derive(Clone, Debug)]
-pub struct TlsFile {
+pub(crate) struct TlsFile {
     /// The flag, including its leading dashes.
     pub flag: String,
     /// The flag's value.
@@ -46,7 +46,7 @@ pub struct TlsFile {
 
 /// The source of a certificate and its private key.
 #[derive(Clone)]
-pub enum KeyPairSource {
+pub(crate) enum KeyPairSource {
     /// PEM files on disk.
     Files {
         /// The certificate chain.
@@ -65,7 +65,7 @@ pub enum KeyPairSource {
 
 /// The TLS files for either client or peer connections.
 #[derive(Clone)]
-pub struct Sources {
+pub(crate) struct Sources {
     /// The certificate to present.
     pub pair: Option<KeyPairSource>,
     /// The CAs that verify the remote end.
@@ -76,7 +76,7 @@ pub struct Sources {
 
 impl Sources {
     /// Collects the configured files. `generated` is used if no certificate is configured.
-    pub fn new(side: Side, tls: &TlsConfig, generated: Option<KeyPairSource>) -> Self {
+    pub(crate) fn new(side: Side, tls: &TlsConfig, generated: Option<KeyPairSource>) -> Self {
         let file = |key: &str, path: &Option<PathBuf>| TlsFile::new(side, key, path);
         Self {
             pair: pair(file("cert-file", &tls.cert_file), file("key-file", &tls.key_file)).or(generated),
@@ -87,13 +87,13 @@ impl Sources {
 }
 
 /// Returns a key pair source if both files are configured.
-pub fn pair(cert: Option<TlsFile>, key: Option<TlsFile>) -> Option<KeyPairSource> {
+pub(crate) fn pair(cert: Option<TlsFile>, key: Option<TlsFile>) -> Option<KeyPairSource> {
     cert.zip(key).map(|(cert, key)| KeyPairSource::Files { cert, key })
 }
 
 impl TlsFile {
     /// Returns the file for the configuration key `key`, or `None` if it is unset.
-    pub fn new(side: Side, key: &str, path: &Option<PathBuf>) -> Option<Self> {
+    pub(crate) fn new(side: Side, key: &str, path: &Option<PathBuf>) -> Option<Self> {
         path.clone().map(|path| Self { flag: side.flag(key), path })
     }
 
@@ -106,13 +106,13 @@ impl TlsFile {
     }
 
     /// Builds the error for invalid contents.
-    pub fn invalid(&self, reason: impl Into<String>) -> Error {
+    pub(crate) fn invalid(&self, reason: impl Into<String>) -> Error {
         Error::Broken { flag: self.flag.clone(), path: self.path.clone(), reason: reason.into() }
     }
 }
 
 /// The parsed contents of the [`Sources`].
-pub struct Material {
+pub(crate) struct Material {
     /// The certificate to present, with its key.
     pub pair: Option<Arc<CertifiedKey>>,
     /// The trust anchors.
@@ -132,7 +132,7 @@ struct Contents {
 type BuildFn<T> = Box<dyn Fn(Material) -> Result<T, Error> + Send + Sync>;
 
 /// A value built from TLS files, and rebuilt when they change.
-pub struct Reloader<T> {
+pub(crate) struct Reloader<T> {
     sources: Sources,
     provider: Arc<CryptoProvider>,
     build: BuildFn<T>,
@@ -154,7 +154,7 @@ impl<T: Send + Sync + 'static> Reloader<T> {
     ///
     /// # Errors
     /// Fails if a file is missing or invalid, or if `build` fails.
-    pub fn open(
+    pub(crate) fn open(
         sources: Sources,
         provider: Arc<CryptoProvider>,
         build: impl Fn(Material) -> Result<T, Error> + Send + Sync + 'static,
@@ -168,7 +168,7 @@ impl<T: Send + Sync + 'static> Reloader<T> {
     ///
     /// # Errors
     /// Fails if a file is missing or invalid.
-    pub fn open_lazy(
+    pub(crate) fn open_lazy(
         sources: Sources,
         provider: Arc<CryptoProvider>,
         build: impl Fn(Material) -> Result<T, Error> + Send + Sync + 'static,
@@ -182,7 +182,7 @@ impl<T: Send + Sync + 'static> Reloader<T> {
     ///
     /// # Errors
     /// Fails if a file is still missing or invalid after several attempts.
-    pub async fn current(self: &Arc<Self>) -> Result<Arc<T>, Error> {
+    pub(crate) async fn current(self: &Arc<Self>) -> Result<Arc<T>, Error> {
         let mut attempts = 1;
         loop {
             let this = self.clone();
@@ -199,12 +199,12 @@ impl<T: Send + Sync + 'static> Reloader<T> {
     }
 
     /// Returns the certificates as last loaded.
-    pub fn expiries(&self) -> Vec<Expiry> {
+    pub(crate) fn expiries(&self) -> Vec<Expiry> {
         self.expiries.lock().clone()
     }
 
     /// Brings [`Reloader::expiries`] up to date without a handshake. Blocks on file I/O.
-    pub fn refresh(&self) {
+    pub(crate) fn refresh(&self) {
         let is_built = self.cached.lock().is_some();
         let loaded = match is_built {
             true => self.load().map(drop),
@@ -298,7 +298,7 @@ impl Sources {
 }
 
 /// Describes those of the DER `blocks` that are certificates.
-pub fn expiries<'a>(source: &str, blocks: impl Iterator<Item = &'a [u8]>) -> Vec<Expiry> {
+pub(crate) fn expiries<'a>(source: &str, blocks: impl Iterator<Item = &'a [u8]>) -> Vec<Expiry> {
     let describe = |Certificate { not_after, common_name, serial, .. }| {
         let digits: Vec<_> = serial.iter().map(|byte| format!("{byte:02X}")).collect();
         Expiry { not_after, source: source.to_owned(), common_name, serial: format!("{:0>2}", digits.concat()) }
@@ -307,7 +307,7 @@ pub fn expiries<'a>(source: &str, blocks: impl Iterator<Item = &'a [u8]>) -> Vec
 }
 
 /// Parses a certificate and its key, and checks that they belong together.
-pub fn parse_pair(
+pub(crate) fn parse_pair(
     cert: &TlsFile,
     chain: &[u8],
     key: &TlsFile,

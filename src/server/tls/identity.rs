@@ -15,15 +15,15 @@ pub struct Encrypted;
 
 /// Request extension with the client's verified certificate. Absent if the listener requires none.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClientIdentity {
+pub(crate) struct ClientIdentity {
     /// The subject's common name, or empty. If there are several, the last is used, as in Go.
-    pub common_name: Arc<str>,
+    pub(crate) common_name: Arc<str>,
 }
 
 impl ClientIdentity {
     /// Returns the client's identity, or `None` if no certificate was requested. The completed
     /// handshake guarantees that the certificate was verified.
-    pub fn from_stream<S>(stream: &TlsStream<S>) -> Option<Self> {
+    pub(crate) fn from_stream<S>(stream: &TlsStream<S>) -> Option<Self> {
         let (_, connection) = stream.get_ref();
         let certificate = connection.peer_certificates()?.first()?;
         Some(Self { common_name: Certificate::parse(certificate).ok()?.common_name.into() })

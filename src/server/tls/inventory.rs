@@ -52,7 +52,7 @@ impl Inventory {
     }
 
     /// Loads the files that have changed, as the next handshake would.
-    pub async fn reload(self: Arc<Self>) {
+    pub(crate) async fn reload(self: Arc<Self>) {
         let reload = blocking::spawn(move || {
             let Transports { client, peer, dialer } = &self.transports;
             client.iter().chain(peer).for_each(|acceptor| acceptor.files.refresh());

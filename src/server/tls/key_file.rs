@@ -17,7 +17,7 @@ use super::x509::schema::{RsaPublicKey, decode_list, first_value};
 use super::x509::{Certificate, PublicKey, SUPPORTED_KEYS};
 
 /// Returns the chain in a certificate file. It is never empty.
-pub fn chain(file: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+pub(crate) fn chain(file: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let blocks = pem::blocks(file).into_iter().filter(|block| block.label == CERTIFICATE);
     let mut chain: Vec<_> = blocks.map(|block| CertificateDer::from(block.der)).collect();
     if chain.is_empty() {
@@ -27,12 +27,12 @@ pub fn chain(file: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
 }
 
 /// The error for a file without certificates.
-pub fn no_certificate(file: &[u8]) -> String {
+pub(crate) fn no_certificate(file: &[u8]) -> String {
     format!("has no certificate ({}); expected a PEM block that starts with BEGIN CERTIFICATE", pem::describe(file))
 }
 
 /// Loads the first private key of a file, and returns it with its public key.
-pub fn private_key(file: &[u8], provider: &CryptoProvider) -> Result<(Arc<dyn SigningKey>, PublicKey), String> {
+pub(crate) fn private_key(file: &[u8], provider: &CryptoProvider) -> Result<(Arc<dyn SigningKey>, PublicKey), String> {
     let blocks = pem::blocks(file);
     let labeled = blocks.iter().find(|block| block.label == "PRIVATE KEY" || block.label.ends_with(" PRIVATE KEY"));
     // etcd's JWT library takes the first block, whatever its label.
@@ -59,7 +59,7 @@ pub fn private_key(file: &[u8], provider: &CryptoProvider) -> Result<(Arc<dyn Si
 }
 
 /// Returns the first public key of a file: a SubjectPublicKeyInfo, PKCS #1, or a certificate's key.
-pub fn public_key(file: &[u8]) -> Result<PublicKey, String> {
+pub(crate) fn public_key(file: &[u8]) -> Result<PublicKey, String> {
     let parse = |der: &[u8]| {
         let bare = PublicKey::from_spki(der).or_else(|| PublicKey::from_pkcs1(der));
         bare.or_else(|| Some(Certificate::parse(der).ok()?.key))

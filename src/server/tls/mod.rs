@@ -39,16 +39,17 @@ use rustls::AlertDescription;
 
 pub use acceptor::{Acceptor, HandshakeInfo};
 pub use dialer::{ClientTls, Dialer};
-pub use identity::{ClientIdentity, Encrypted, leaf_common_name};
+pub(crate) use identity::ClientIdentity;
+pub use identity::{Encrypted, leaf_common_name};
 pub use inventory::{Inventory, configured_certificates};
-pub use peer_only::peer_trust_excludes_clients;
+pub(crate) use peer_only::peer_trust_excludes_clients;
 pub(crate) use provider::default_provider;
 pub use provider::provider;
-pub use sniff::SniffedStream;
+pub(crate) use sniff::SniffedStream;
 pub use tokio_rustls::server::TlsStream;
 
 /// Time limit for a handshake, as in etcd. It also disconnects clients that send nothing.
-pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A TLS configuration error or a failed handshake.
 #[derive(Debug, thiserror::Error)]
@@ -121,7 +122,7 @@ pub enum Error {
 
 impl Error {
     /// Returns true if the remote end just closed the connection, as a TCP health check does.
-    pub fn is_hangup(&self) -> bool {
+    pub(crate) fn is_hangup(&self) -> bool {
         match self {
             Self::Handshake(error) => matches!(
                 error.kind(),

@@ -11,7 +11,7 @@ use super::x509::Certificate;
 
 /// Returns true if the peer ports require a name, or their CAs are provably unrelated to those of
 /// the client ports. Blocks, because the CA files may have been rotated.
-pub fn peer_trust_excludes_clients(peer: &TlsConfig, client: &TlsConfig) -> bool {
+pub(crate) fn peer_trust_excludes_clients(peer: &TlsConfig, client: &TlsConfig) -> bool {
     let Some(peer_file) = &peer.trusted_ca_file else { return false };
     let requires_name = !peer.allowed_cns.is_empty() || !peer.allowed_hostnames.is_empty();
     let Some(client_file) = client.trusted_ca_file.as_ref().filter(|_| !requires_name) else { return true };

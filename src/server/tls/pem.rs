@@ -11,17 +11,17 @@ const BASE64: GeneralPurpose =
     GeneralPurpose::new(&base64::alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
 
 /// The label of a certificate's block.
-pub const CERTIFICATE: &str = "CERTIFICATE";
+pub(crate) const CERTIFICATE: &str = "CERTIFICATE";
 
 /// A decoded block.
-pub struct Block {
+pub(crate) struct Block {
     /// The text after `BEGIN`.
     pub label: String,
     pub der: Vec<u8>,
 }
 
 /// Returns the well-formed blocks of a file, in order.
-pub fn blocks(file: &[u8]) -> Vec<Block> {
+pub(crate) fn blocks(file: &[u8]) -> Vec<Block> {
     let text = decode_lines(file);
     let (mut blocks, mut open, mut body) = (Vec::new(), None, String::new());
     let mut in_headers = false;
@@ -44,7 +44,7 @@ pub fn blocks(file: &[u8]) -> Vec<Block> {
 }
 
 /// Describes a file that lacks the expected block. The result contains no key material.
-pub fn describe(file: &[u8]) -> String {
+pub(crate) fn describe(file: &[u8]) -> String {
     let text = decode_lines(file);
     let blocks = blocks(file);
     match blocks.first() {

@@ -38,7 +38,7 @@ pub fn provider(config: &Config) -> Arc<CryptoProvider> {
 }
 
 /// Returns the enabled protocol versions.
-pub fn versions(config: &Config) -> Vec<&'static SupportedProtocolVersion> {
+pub(crate) fn versions(config: &Config) -> Vec<&'static SupportedProtocolVersion> {
     let newest = config.tls_max_version.unwrap_or(TlsVersion::Tls13);
     let all = [(TlsVersion::Tls12, &rustls::version::TLS12), (TlsVersion::Tls13, &rustls::version::TLS13)];
     let enabled = all.into_iter().filter(|(version, _)| (config.tls_min_version..=newest).contains(version));
@@ -46,7 +46,7 @@ pub fn versions(config: &Config) -> Vec<&'static SupportedProtocolVersion> {
 }
 
 /// Wraps rustls's error for settings that allow no cipher suite.
-pub fn settings_error(error: &rustls::Error) -> Error {
+pub(crate) fn settings_error(error: &rustls::Error) -> Error {
     Error::Settings(format!(
         "--cipher-suites, --tls-min-version and --tls-max-version leave no usable cipher suite: {error}"
     ))

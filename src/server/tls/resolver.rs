@@ -21,7 +21,7 @@ use kelson_base::task::spawn_blocking;
 const HOSTS_FILE: &str = "/etc/hosts";
 
 /// A source of host names and addresses.
-pub trait Resolver: Sync {
+pub(crate) trait Resolver: Sync {
     /// All names of an address.
     fn names_of(&self, ip: IpAddr) -> impl Future<Output = io::Result<Vec<String>>> + Send;
     /// All addresses of a name.
@@ -29,7 +29,7 @@ pub trait Resolver: Sync {
 }
 
 /// The system's resolver. Each call asks again, because Pods change addresses.
-pub struct System;
+pub(crate) struct System;
 
 impl Resolver for System {
     // Boxed, so that callers in the binary do not compile the resolver again.

@@ -20,7 +20,7 @@ const CONCURRENT_LOOKUPS_MAX: usize = 16;
 ///
 /// # Errors
 /// [`Error::Address`] with the certificate's names.
-pub async fn check(certificate: &[u8], ip: IpAddr, resolver: &impl Resolver) -> Result<(), Error> {
+pub(crate) async fn check(certificate: &[u8], ip: IpAddr, resolver: &impl Resolver) -> Result<(), Error> {
     // A dual-stack listener reports IPv4-mapped addresses.
     let ip = ip.to_canonical();
     let alt_names = Certificate::parse(certificate).map_err(Error::Address)?.extensions.alt_names;

@@ -41,7 +41,7 @@ const NOT_AFTER_MAX: OffsetDateTime = time::Date::MAX.midnight().assume_utc();
 ///
 /// # Errors
 /// Returns [`Error::SelfSigned`] if the pair cannot be generated or written.
-pub fn load_or_generate(side: Side, config: &Config, clock: &Clock) -> Result<Option<KeyPairSource>, Error> {
+pub(crate) fn load_or_generate(side: Side, config: &Config, clock: &Clock) -> Result<Option<KeyPairSource>, Error> {
     let tls = match side {
         Side::Client => &config.client_tls,
         Side::Peer => &config.peer_tls,

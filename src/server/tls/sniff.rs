@@ -22,7 +22,7 @@ impl<S: AsyncRead + Unpin> SniffedStream<S> {
     ///
     /// # Errors
     /// Returns the stream's error, or [`io::ErrorKind::UnexpectedEof`] if it closes first.
-    pub async fn sniff(mut stream: S) -> io::Result<Self> {
+    pub(crate) async fn sniff(mut stream: S) -> io::Result<Self> {
         let first_byte = Some(stream.read_u8().await?);
         Ok(Self { first_byte, stream })
     }

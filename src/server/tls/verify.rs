@@ -27,11 +27,11 @@ tokio::task_local! {
     static REASON: Cell<Option<String>>;
     /// The host of the current outgoing handshake, as it was typed. rustls's `ServerName` drops a
     /// trailing dot and cannot hold every name that Go verifies.
-    pub static DIALED_HOST: String;
+    pub(crate) static DIALED_HOST: String;
 }
 
 /// Runs a handshake. If the verifier rejects it, the verifier's reason replaces rustls's error.
-pub async fn with_reason<T>(handshake: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+pub(crate) async fn with_reason<T>(handshake: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
     let explained = async {
         handshake.await.map_err(|error| match REASON.with(Cell::take) {
             Some(reason) => Error::Handshake(io::Error::new(io::ErrorKind::InvalidData, reason)),
@@ -55,14 +55,14 @@ fn unverified(alert: CertificateError, reason: &str) -> rustls::Error {
 
 /// The allowed common names or host names. Without any, all names are allowed.
 #[derive(Clone, Debug, Default)]
-pub struct AllowedNames {
+pub(crate) struct AllowedNames {
     common_names: Vec<String>,
     host_names: Vec<String>,
 }
 
 impl AllowedNames {
     /// Takes the names of one side's configuration.
-    pub fn new(tls: &TlsConfig) -> Self {
+    pub(crate) fn new(tls: &TlsConfig) -> Self {
         Self { common_names: tls.allowed_cns.clone(), host_names: tls.allowed_hostnames.clone() }
     }
 
@@ -76,7 +76,7 @@ impl AllowedNames {
 /// Verifies clients and servers. As in etcd, the allowed names apply in both directions. So does
 /// the CRL, which etcd applies only to incoming connections.
 #[derive(Debug)]
-pub struct Verifier {
+pub(crate) struct Verifier {
     anchors: Vec<Certificate>,
     /// The anchors' subjects, by which a client selects its certificate. Empty means any CA.
     hints: Vec<DistinguishedName>,
@@ -86,7 +86,7 @@ pub struct Verifier {
 
 impl Verifier {
     /// Creates a verifier that trusts `anchors`.
-    pub fn new(anchors: Vec<Certificate>, allowed: AllowedNames, revoked: RevocationList) -> Self {
+    pub(crate) fn new(anchors: Vec<Certificate>, allowed: AllowedNames, revoked: RevocationList) -> Self {
         let hints = match anchors.iter().map(|anchor| anchor.subject.len() + 2).sum() {
             ..=HINT_BYTES_MAX => anchors.iter().map(|anchor| anchor.subject.clone().into()).collect(),
             _ => Vec::new(),
@@ -208,7 +208,7 @@ impl ClientCertVerifier for Verifier {
 
 /// The verification of a dialed server.
 #[derive(Debug)]
-pub enum ServerVerifier {
+pub(crate) enum ServerVerifier {
     /// The server's chain is verified.
     Full(Verifier),
     /// Any chain is accepted, for `--peer-auto-tls` and `--insecure-skip-tls-verify`.

@@ -66,7 +66,7 @@ impl CompactionHashes {
     }
 
     /// Queues a compaction that an earlier process left unfinished.
-    pub fn resume(&self, revision: i64) {
+    pub(crate) fn resume(&self, revision: i64) {
         tracing::info!("scheduled-compact-revision" = revision, "resume scheduled compaction");
         self.state.lock().pending.push_back((PendingCompaction::Resumed, revision));
         self.changed.notify_waiters();
@@ -84,7 +84,7 @@ impl CompactionHashes {
     }
 
     /// Returns the next pending compaction, if there is one.
-    pub fn try_next(&self) -> Option<(PendingCompaction, i64)> {
+    pub(crate) fn try_next(&self) -> Option<(PendingCompaction, i64)> {
         let mut state = self.state.lock();
         state.has_hasher = true;
         state.pending.front().cloned()

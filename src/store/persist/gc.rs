@@ -62,7 +62,7 @@ pub enum Effort {
 
 /// Returns the adjacent files to rewrite next. Files without live records come first, because they
 /// need no free space.
-pub fn select<'a>(files: &'a [Arc<DataFile>], dir: &DataFiles, effort: Effort) -> Option<&'a [Arc<DataFile>]> {
+pub(crate) fn select<'a>(files: &'a [Arc<DataFile>], dir: &DataFiles, effort: Effort) -> Option<&'a [Arc<DataFile>]> {
     // The repair job rewrites a damaged file, and may have to wait for a peer.
     files.split(|file| file.is_damaged()).find_map(|files| select_intact(files, dir, effort))
 }
@@ -114,7 +114,7 @@ pub fn rewrite(store: &Store, files: &[Arc<DataFile>], dir: &Arc<DataFiles>) -> 
 ///
 /// # Errors
 /// Also fails if a stale dictionary is all that is left to remove, and its replacement lacks space.
-pub fn rewrite_with(store: &Store, files: &[Arc<DataFile>], dir: &Arc<DataFiles>, plan: Plan) -> io::Result<()> {
+pub(crate) fn rewrite_with(store: &Store, files: &[Arc<DataFile>], dir: &Arc<DataFiles>, plan: Plan) -> io::Result<()> {
     let sources: Vec<_> = files.iter().map(Arc::as_ref).filter(|file| file.live_record_count() > 0).collect();
     let intact: Vec<_> = sources.iter().filter(|file| !file.is_damaged()).collect();
     let rewritten = match rewrite_all(&sources, dir, plan) {

@@ -49,7 +49,7 @@ impl Index {
     }
 
     /// Returns true if [`Index::take`] has found an index that it could not read.
-    pub fn has_failed(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         self.has_failed
     }
 
@@ -90,7 +90,7 @@ impl Index {
     ///
     /// # Errors
     /// Fails if a data file is unreadable or sled fails. The next start deletes what is left.
-    pub fn save(&self, manifest: &Manifest, disk_space: &DiskSpace) -> io::Result<()> {
+    pub(crate) fn save(&self, manifest: &Manifest, disk_space: &DiskSpace) -> io::Result<()> {
         if manifest.files.is_empty() || !disk_space.can_spare(2 * BYTES_MAX as u64) {
             return Ok(());
         }

@@ -59,7 +59,7 @@ impl LiveState {
     }
 
     /// Returns the time elapsed since `started`.
-    pub fn since(&self, started: Duration) -> Duration {
+    pub(crate) fn since(&self, started: Duration) -> Duration {
         self.clock.now().saturating_sub(started)
     }
 

@@ -34,7 +34,7 @@ impl PrefixWrites {
     }
 
     /// Counts the revisions added since the last call. Must run before a flush drops them.
-    pub fn catch_up(&self, store: &Store) {
+    pub(crate) fn catch_up(&self, store: &Store) {
         let last_revision = self.0.lock().last_revision;
         for batch in store.heap_batches(last_revision) {
             let mut counts = self.0.lock();

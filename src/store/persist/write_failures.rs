@@ -120,7 +120,7 @@ impl WriteFailures {
     }
 
     /// Describes the most important failure.
-    pub fn message(&self) -> Option<String> {
+    pub(crate) fn message(&self) -> Option<String> {
         self.failures.lock().values().next().map(|failure| failure.message.clone())
     }
 

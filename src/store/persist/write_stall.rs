@@ -8,7 +8,7 @@ use kelson_base::memory_budget;
 /// records.
 const HISTORY_DIVISOR: u64 = 32;
 /// Lower bound of the write stall threshold, unless memory is short: more than one flush writes.
-pub const HISTORY_BYTES_MIN: usize = 24 << 20;
+pub(crate) const HISTORY_BYTES_MIN: usize = 24 << 20;
 
 /// Returns the size of unflushed history above which writes stall. This is `max_bytes`, or less if
 /// the index, connections and responses leave little memory.

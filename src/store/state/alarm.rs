@@ -44,7 +44,7 @@ impl Alarms {
     }
 
     /// Returns true if any member has raised `alarm`.
-    pub fn is_raised(&self, alarm: AlarmType) -> bool {
+    pub(crate) fn is_raised(&self, alarm: AlarmType) -> bool {
         self.raised.range((alarm as i32, 0)..=(alarm as i32, u64::MAX)).next().is_some()
     }
 }

@@ -26,7 +26,7 @@ use super::mvcc::response::Deferred;
 use super::mvcc::write_txn::OpCounts;
 
 /// Version of the batch format above.
-pub const FORMAT: u8 = 1;
+pub(crate) const FORMAT: u8 = 1;
 
 /// The entry format that every member is assumed to support. It covers all commands except those
 /// listed in [`Command::entry_format`].

@@ -105,7 +105,7 @@ impl KeySet {
 
 /// A key's move from one lease to another.
 #[derive(Debug)]
-pub struct LeaseMove {
+pub(crate) struct LeaseMove {
     /// A record of the key.
     pub record: Record,
     /// The previous lease, or 0 for none.
@@ -135,47 +135,47 @@ impl Leases {
     }
 
     /// Estimates the memory used by all leases and their keys.
-    pub fn estimated_bytes(&self) -> u64 {
+    pub(crate) fn estimated_bytes(&self) -> u64 {
         (self.leases.len() * LEASE_BYTES + self.attached_key_count() * KEY_BYTES) as u64
     }
 
     /// Returns the number of keys attached to any lease.
-    pub fn attached_key_count(&self) -> usize {
+    pub(crate) fn attached_key_count(&self) -> usize {
         self.attached_key_count
     }
 
     /// Returns true if the lease exists.
-    pub fn contains(&self, id: i64) -> bool {
+    pub(crate) fn contains(&self, id: i64) -> bool {
         self.leases.contains_key(&id)
     }
 
     /// Returns a lease's granted TTL in seconds.
-    pub fn ttl(&self, id: i64) -> Option<i64> {
+    pub(crate) fn ttl(&self, id: i64) -> Option<i64> {
         self.leases.get(&id).map(|lease| lease.ttl)
     }
 
     /// Adds a lease without keys.
-    pub fn grant(&mut self, id: i64, ttl: i64) {
+    pub(crate) fn grant(&mut self, id: i64, ttl: i64) {
         self.revoke(id);
         self.leases.insert(id, Lease { ttl, keys: KeySet::EMPTY });
     }
 
     /// Removes a lease. The caller must delete its keys, and drop the result outside any lock.
-    pub fn revoke(&mut self, id: i64) -> impl Sized + use<> {
+    pub(crate) fn revoke(&mut self, id: i64) -> impl Sized + use<> {
         self.attached_key_count -= self.key_count(id);
         self.remaining_ttls.remove(&id);
         self.leases.remove(&id)
     }
 
     /// Detaches and attaches keys according to `moves`, in order.
-    pub fn apply_moves(&mut self, moves: &[LeaseMove]) {
+    pub(crate) fn apply_moves(&mut self, moves: &[LeaseMove]) {
         for LeaseMove { record, from, to } in moves {
             self.move_key(record.key(), *from, *to);
         }
     }
 
     /// Detaches a key from lease `from` and attaches it to lease `to`, as far as they exist.
-    pub fn move_key(&mut self, key: &[u8], from: i64, to: i64) {
+    pub(crate) fn move_key(&mut self, key: &[u8], from: i64, to: i64) {
         if let Some(lease) = self.leases.get_mut(&from) {
             let old_len = lease.keys.len();
             lease.keys.remove(key);
@@ -185,20 +185,20 @@ impl Leases {
     }
 
     /// Returns true after [`Leases::detach_all`], which ends the invariant.
-    pub fn are_keys_detached(&self) -> bool {
+    pub(crate) fn are_keys_detached(&self) -> bool {
         self.are_keys_detached
     }
 
     /// Detaches every key. Drop the result outside any lock.
     #[must_use]
-    pub fn detach_all(&mut self) -> impl Sized + use<> {
+    pub(crate) fn detach_all(&mut self) -> impl Sized + use<> {
         self.attached_key_count = 0;
         self.are_keys_detached = true;
         self.leases.values_mut().map(|lease| std::mem::replace(&mut lease.keys, KeySet::EMPTY)).collect::<Vec<_>>()
     }
 
     /// Attaches a key, if the lease exists.
-    pub fn attach(&mut self, id: i64, key: &[u8]) {
+    pub(crate) fn attach(&mut self, id: i64, key: &[u8]) {
         if let Some(lease) = self.leases.get_mut(&id) {
             let old_len = lease.keys.len();
             lease.keys.insert(key);
@@ -212,17 +212,17 @@ impl Leases {
     }
 
     /// Returns a lease's first key at or after `from`.
-    pub fn seek_key(&self, id: i64, from: &[u8]) -> Option<&[u8]> {
+    pub(crate) fn seek_key(&self, id: i64, from: &[u8]) -> Option<&[u8]> {
         self.leases.get(&id)?.keys.iter_from(from).next()
     }
 
     /// Returns the number of keys attached to a lease.
-    pub fn key_count(&self, id: i64) -> usize {
+    pub(crate) fn key_count(&self, id: i64) -> usize {
         self.leases.get(&id).map_or(0, |lease| lease.keys.len())
     }
 
     /// Returns a lease with a copy of its keys.
-    pub fn info(&self, id: i64) -> Option<LeaseInfo> {
+    pub(crate) fn info(&self, id: i64) -> Option<LeaseInfo> {
         let lease = self.leases.get(&id)?;
         let keys = lease.keys.iter_from(&[]).map(Bytes::copy_from_slice).collect();
         Some(LeaseInfo { id, ttl: lease.ttl, remaining_ttl: self.remaining_ttl(id), keys })
@@ -233,12 +233,12 @@ impl Leases {
     }
 
     /// Returns up to `max` `(id, ttl)` pairs in ID order, starting at ID `from`.
-    pub fn page(&self, from: i64, max: usize) -> Vec<(i64, i64)> {
+    pub(crate) fn page(&self, from: i64, max: usize) -> Vec<(i64, i64)> {
         self.leases.range(from..).take(max).map(|(&id, lease)| (id, lease.ttl)).collect()
     }
 
     /// Returns all leases in ID order, without their keys.
-    pub fn meta(&self) -> Vec<LeaseMeta> {
+    pub(crate) fn meta(&self) -> Vec<LeaseMeta> {
         debug_assert_eq!(
             self.attached_key_count,
             self.leases.values().map(|lease| lease.keys.len()).sum::<usize>(),

@@ -13,7 +13,7 @@ pub const FORMAT: u32 = 1;
 pub const FORMAT_WITH_AUTH: u32 = 2;
 /// The format version of a replica's metadata. A build without replica mode must reject it, because
 /// it would apply commands that the other members reject.
-pub const FORMAT_OF_REPLICA: u32 = 3;
+pub(crate) const FORMAT_OF_REPLICA: u32 = 3;
 
 /// The highest revision that can be restored. A million writes per second take 146,000 years to
 /// reach it, and as long again to overflow.
@@ -123,7 +123,7 @@ impl Meta {
     /// A downgrade does not affect kelson's own storage format, which stays readable before, during
     /// and after it. It changes the reported version and the format of data meant for etcd:
     /// snapshots and exported directories use the older release's format.
-    pub fn cluster_version(&self) -> &str {
+    pub(crate) fn cluster_version(&self) -> &str {
         self.downgrade.as_deref().unwrap_or(ETCD_CLUSTER_VERSION)
     }
 
@@ -136,7 +136,7 @@ impl Meta {
     }
 
     /// Returns the oldest format version that can hold this metadata.
-    pub fn oldest_format(&self) -> u32 {
+    pub(crate) fn oldest_format(&self) -> u32 {
         match self {
             Self { is_replica: true, .. } => FORMAT_OF_REPLICA,
             Self { auth: Some(_), .. } => FORMAT_WITH_AUTH,

@@ -47,7 +47,7 @@ pub fn check(auth: &Auth, caller: Option<&Caller>, command: &Command, leases: &R
 ///
 /// # Errors
 /// Fails if the caller is not authenticated or lacks a permission.
-pub fn check_txn(
+pub(crate) fn check_txn(
     auth: &Auth,
     caller: Option<&Caller>,
     request: &pb::TxnRequest,

@@ -39,7 +39,7 @@ pub fn resize(dir: &DataFiles, bytes: u64) -> io::Result<()> {
 ///
 /// # Errors
 /// Fails on an I/O error.
-pub fn release_if_short(dir: &DataFiles) -> io::Result<()> {
+pub(crate) fn release_if_short(dir: &DataFiles) -> io::Result<()> {
     let is_short = dir.disk().space(dir.path())?.is_some_and(|space| space.free_bytes < allocated_bytes(dir));
     if is_short { resize(dir, 0) } else { Ok(()) }
 }

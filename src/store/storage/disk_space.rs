@@ -192,7 +192,7 @@ impl DiskSpace {
 
     /// Measures the free space, and returns the first file system that is full. To avoid flapping, it
     /// stays full until 125% of the reserve is free.
-    pub fn poll_with(&self, reclaimable: Reclaimable) -> Option<Shortage> {
+    pub(crate) fn poll_with(&self, reclaimable: Reclaimable) -> Option<Shortage> {
         let previous = self.reading.lock().clone();
         let was_full = previous.shortage.is_some();
         let awaited_bytes = if was_full || previous.stalled_for >= STALL_MAX { 0 } else { reclaimable.bytes };
@@ -278,12 +278,12 @@ impl DiskSpace {
     }
 
     /// Returns the headroom on the state's file system, or `u64::MAX` if it is unknown.
-    pub fn state_headroom_bytes(&self) -> u64 {
+    pub(crate) fn state_headroom_bytes(&self) -> u64 {
         self.headroom_bytes(<[u64]>::first)
     }
 
     /// Like [`DiskSpace::state_headroom_bytes`], for the WAL.
-    pub fn wal_headroom_bytes(&self) -> u64 {
+    pub(crate) fn wal_headroom_bytes(&self) -> u64 {
         self.headroom_bytes(<[u64]>::last)
     }
 
@@ -347,7 +347,7 @@ impl DiskSpace {
 
     /// Returns true if the first directory can take `bytes` more and keep twice its reserve. For
     /// work that can wait.
-    pub fn can_spare(&self, bytes: u64) -> bool {
+    pub(crate) fn can_spare(&self, bytes: u64) -> bool {
         let space = self.dirs.first().and_then(|dir| self.disk.space(dir).ok().flatten());
         let bytes = bytes.saturating_add(self.flush_bytes.load(Ordering::Relaxed));
         let fits = |space: Space| {
@@ -375,7 +375,7 @@ impl DiskSpace {
 
     /// Records the most that the next flush may write to the first directory. It needs space beyond
     /// the reserve, because neither the WAL nor a data file can be deleted before that flush.
-    pub fn set_flush_bytes(&self, bytes: u64) {
+    pub(crate) fn set_flush_bytes(&self, bytes: u64) {
         self.flush_bytes.store(bytes, Ordering::Relaxed);
     }
 

@@ -16,7 +16,7 @@ use super::disk_space::POLL_INTERVAL;
 /// The most polls for which a write waits.
 const DELAY_POLLS_MAX: u32 = 2;
 /// The time without progress after which a peer counts as stalled.
-pub const PEER_IDLE_MAX: Duration = Duration::from_secs(5);
+pub(crate) const PEER_IDLE_MAX: Duration = Duration::from_secs(5);
 /// The same for a backup store, which may take a whole part of an upload at once.
 pub const BACKUP_IDLE_MAX: Duration = Duration::from_secs(60);
 

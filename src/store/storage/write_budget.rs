@@ -79,19 +79,19 @@ impl WriteBudget {
     }
 
     /// Makes each write above `bytes` wait. Call it before or during the refill that it applies to.
-    pub fn set_write_bytes_max(&self, bytes: u64) {
+    pub(crate) fn set_write_bytes_max(&self, bytes: u64) {
         self.write_bytes_max.store(bytes, Ordering::Relaxed);
     }
 
     /// Returns true if a write has been too large since the last call. A waiting write tries again
     /// after each refill.
-    pub fn take_oversized(&self) -> bool {
+    pub(crate) fn take_oversized(&self) -> bool {
         self.has_oversized.swap(false, Ordering::Relaxed)
     }
 
     /// Sets the budget to the bytes that `measure` returns, less the writes that had not ended
     /// before the measurement.
-    pub fn refill(&self, measure: impl FnOnce() -> u64) {
+    pub(crate) fn refill(&self, measure: impl FnOnce() -> u64) {
         let ended = self.ended_bytes.load(Ordering::Acquire);
         let bytes = measure().min(self.cap_bytes.load(Ordering::Relaxed).max(1));
         self.limit_bytes.store(ended.saturating_add(bytes), Ordering::Release);

@@ -35,7 +35,7 @@ impl WriteGate {
     }
 
     /// Rejects new writers and blocks until the current ones have finished.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
         drop(self.writers.write());
     }

@@ -74,22 +74,22 @@ pub(super) enum Lookup {
 
 impl ChangeIndex {
     /// Creates an empty index that grows to at most `bytes_max`.
-    pub fn new(bytes_max: usize) -> Self {
+    pub(crate) fn new(bytes_max: usize) -> Self {
         Self { bytes_max, segments: Mutex::default() }
     }
 
     /// Returns the memory in use.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.segments.lock().bytes
     }
 
     /// Returns true if an insertion is unlikely to evict anything.
-    pub fn has_free_space(&self) -> bool {
+    pub(crate) fn has_free_space(&self) -> bool {
         self.bytes() < self.bytes_max / 4 * 3
     }
 
     /// Looks up `revision`.
-    pub fn get(&self, revision: i64) -> Lookup {
+    pub(crate) fn get(&self, revision: i64) -> Lookup {
         match self.segments.lock().at_or_after(revision) {
             Some(segment) if segment.from <= revision => Lookup::Indexed(segment.clone()),
             next => Lookup::Gap { to: next.map_or(i64::MAX, |next| next.from - 1) },
@@ -99,7 +99,7 @@ impl ChangeIndex {
     /// Indexes `batches`, which must be complete for `from..=to`. Evicts the oldest revisions if
     /// necessary, because the fewest watchers need them. Returns false if the batches are too
     /// large, or if another thread has indexed some of them.
-    pub fn insert(&self, from: i64, to: i64, batches: &[SharedBatch]) -> bool {
+    pub(crate) fn insert(&self, from: i64, to: i64, batches: &[SharedBatch]) -> bool {
         let changes = batches.iter().flat_map(|batch| {
             batch.changes.iter().map(|change| IndexedChange {
                 key: change.record.key(),
@@ -114,7 +114,7 @@ impl ChangeIndex {
     }
 
     /// Like [`ChangeIndex::insert`], for the large revision `to`. `keys` is empty if it has too many.
-    pub fn insert_placeholder(&self, from: i64, to: i64, keys: &[Vec<u8>]) -> bool {
+    pub(crate) fn insert_placeholder(&self, from: i64, to: i64, keys: &[Vec<u8>]) -> bool {
         let changes = keys.iter().map(|key| IndexedChange { key, revision: to, record_bytes: 0 });
         self.insert_segment(Segment { is_placeholder: true, ..Segment::new(from, to, changes.collect()) })
     }
@@ -145,7 +145,7 @@ impl ChangeIndex {
     }
 
     /// Drops the segments that end before revision `compacted`.
-    pub fn prune(&self, compacted: i64) {
+    pub(crate) fn prune(&self, compacted: i64) {
         let mut segments = self.segments.lock();
         while let Some((&oldest, _)) = segments.by_end.range(..compacted).next() {
             segments.remove(oldest);
@@ -193,17 +193,20 @@ impl Segment {
     }
 
     /// Returns true if the segment is a large revision that may have changes in `range`.
-    pub fn needs_cursor(&self, range: &KeyRange) -> bool {
+    pub(crate) fn needs_cursor(&self, range: &KeyRange) -> bool {
         self.is_placeholder && (self.entries.is_empty() || self.matches(range).next().is_some())
     }
 
     /// Returns the number of changes.
-    pub fn change_count(&self) -> usize {
+    pub(crate) fn change_count(&self) -> usize {
         self.entries.len()
     }
 
     /// Returns the changes in `range`, in key order.
-    pub fn matches<'a>(&'a self, range: &KeyRange) -> impl ExactSizeIterator<Item = IndexedChange<'a>> + use<'a> {
+    pub(crate) fn matches<'a>(
+        &'a self,
+        range: &KeyRange,
+    ) -> impl ExactSizeIterator<Item = IndexedChange<'a>> + use<'a> {
         let (start, _) = range.to_request();
         let rest = &self.entries[self.entries.partition_point(|entry| self.change(entry).key < start)..];
         let is_match = |entry: &Entry| range.contains(self.change(entry).key);

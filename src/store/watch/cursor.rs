@@ -57,20 +57,25 @@ struct Position {
 
 impl Cursor {
     /// Creates a cursor before the first event of `selection`.
-    pub fn new(hub: &Hub, revision: Arc<dyn HeldRevision>, selection: Selection, envelope: pb::WatchResponse) -> Self {
+    pub(crate) fn new(
+        hub: &Hub,
+        revision: Arc<dyn HeldRevision>,
+        selection: Selection,
+        envelope: pb::WatchResponse,
+    ) -> Self {
         let shared = hub.page_cache.open(selection, CHUNK_BYTES.get().min(hub.options.fragment_bytes / 2));
         let position = Position { revision, shared, page: 0, offset: 0 };
         Self { envelope, events_sent: 0, position, response_end: 0, chunk: None, reading: None }
     }
 
     /// Returns the events that the cursor sends.
-    pub fn selection(&self) -> &Selection {
+    pub(crate) fn selection(&self) -> &Selection {
         &self.position.shared.pages.selection
     }
 
     /// Returns the next part, or `None` after the last. If the watcher enabled `fragment`, each
     /// response is smaller than `fragment_bytes` or has a single page.
-    pub fn poll_part(
+    pub(crate) fn poll_part(
         &mut self,
         cx: &mut Context<'_>,
         hub: &Arc<Hub>,

@@ -34,12 +34,12 @@ pub(super) struct Events {
     /// The index of each event that lacks its `prev_kv`, and the version of that record.
     unloaded: Vec<(usize, Version)>,
     /// The total size of all records that were pushed, loaded or not.
-    pub pushed_bytes: usize,
+    pub(crate) pushed_bytes: usize,
 }
 
 impl Events {
     /// Appends the event for `change`.
-    pub fn push(&mut self, change: &Change, previous: Option<&Previous>) {
+    pub(crate) fn push(&mut self, change: &Change, previous: Option<&Previous>) {
         self.pushed_bytes += change.record.size() + previous.map_or(0, Previous::size);
         let prev_kv = previous.and_then(|previous| match previous {
             Previous::Loaded(record) => Some(record.clone()),
@@ -52,13 +52,13 @@ impl Events {
     }
 
     /// Keeps only the first `len` events.
-    pub fn truncate(&mut self, len: usize) {
+    pub(crate) fn truncate(&mut self, len: usize) {
         self.list.truncate(len);
         self.unloaded.retain(|(index, _)| *index < len);
     }
 
     /// Loads previous records without waiting for the disk. Returns true if none is left.
-    pub fn try_load(&mut self, history: &dyn History) -> bool {
+    pub(crate) fn try_load(&mut self, history: &dyn History) -> bool {
         let mut bytes = 0;
         self.unloaded.retain(|&(index, version)| {
             if bytes >= INLINE_BYTES_MAX || history.is_unloaded() {
@@ -77,7 +77,7 @@ impl Events {
     ///
     /// # Errors
     /// Fails if a record is unreadable, which stops the member.
-    pub fn load(mut self, history: &dyn History) -> io::Result<Vec<Event>> {
+    pub(crate) fn load(mut self, history: &dyn History) -> io::Result<Vec<Event>> {
         for (index, version) in self.unloaded {
             let event = &mut self.list[index];
             event.prev_kv = locate(history, event, version).map(|record| record.load()).transpose()?;

@@ -26,7 +26,7 @@ pub(super) struct Counters {
     /// Watchers across all streams.
     pub watchers: AtomicUsize,
     /// Watchers that are reading the history.
-    pub unsynced: AtomicUsize,
+    pub(crate) unsynced: AtomicUsize,
     /// Batches buffered in groups.
     pub pending: AtomicI64,
     /// Events sent since the hub was created.
@@ -93,12 +93,12 @@ struct InboxState {
 
 impl Inbox {
     /// Returns true if a request may have arrived since the last call.
-    pub fn take_request_signal(&self) -> bool {
+    pub(crate) fn take_request_signal(&self) -> bool {
         self.may_have_request.load(Ordering::Relaxed) && self.may_have_request.swap(false, Ordering::Acquire)
     }
 
     /// Notes that more requests may be available, without waking the stream.
-    pub fn signal_request(&self) {
+    pub(crate) fn signal_request(&self) {
         self.may_have_request.store(true, Ordering::Relaxed);
     }
 
@@ -112,12 +112,12 @@ impl Inbox {
     }
 
     /// Adds the stream's waker to `wakers`, so that the stream is polled again.
-    pub fn notify(&self, wakers: &mut Vec<Waker>) {
+    pub(crate) fn notify(&self, wakers: &mut Vec<Waker>) {
         wakers.extend(self.state.lock().waker.take());
     }
 
     /// Terminates the stream with `status`. Only the first status is kept.
-    pub fn close(&self, status: Status, wakers: &mut Vec<Waker>) {
+    pub(crate) fn close(&self, status: Status, wakers: &mut Vec<Waker>) {
         let mut state = self.state.lock();
         state.close_status.get_or_insert(status);
         wakers.extend(state.waker.take());
@@ -127,7 +127,7 @@ impl Inbox {
     ///
     /// # Errors
     /// Returns the stream's final status if it has been closed.
-    pub fn take_ready(&self, into: &mut VecDeque<usize>) -> Result<Option<usize>, Status> {
+    pub(crate) fn take_ready(&self, into: &mut VecDeque<usize>) -> Result<Option<usize>, Status> {
         let mut state = self.state.lock();
         if let Some(status) = &state.close_status {
             return Err(status.clone());
@@ -140,7 +140,7 @@ impl Inbox {
 
     /// Registers `waker` for the next event or request. Returns false if there is already work to
     /// do.
-    pub fn register_waker(&self, waker: &Waker) -> bool {
+    pub(crate) fn register_waker(&self, waker: &Waker) -> bool {
         let mut state = self.state.lock();
         if state.first_ready.is_some() || state.close_status.is_some() || self.may_have_request.load(Ordering::Acquire)
         {
@@ -229,7 +229,7 @@ pub(super) enum CursorStatus {
 
 impl Group {
     /// Creates a group that will receive every matching batch after `revision`.
-    pub fn new(range: KeyRange, revision: i64) -> Self {
+    pub(crate) fn new(range: KeyRange, revision: i64) -> Self {
         let state = GroupState {
             base: revision,
             entries: VecDeque::new(),
@@ -240,13 +240,13 @@ impl Group {
     }
 
     /// Subscribes a stream and returns its slot.
-    pub fn join(&self, inbox: Arc<Inbox>, group_id: usize) -> u32 {
+    pub(crate) fn join(&self, inbox: Arc<Inbox>, group_id: usize) -> u32 {
         let subscriber = Subscriber { inbox, has_pending: false, pending_from: 0, group_id: group_id as u32 };
         self.state.lock().subscribers.insert(subscriber)
     }
 
     /// Unsubscribes a stream. Returns true if it was the last subscriber.
-    pub fn leave(&self, slot: u32, counters: &Counters) -> bool {
+    pub(crate) fn leave(&self, slot: u32, counters: &Counters) -> bool {
         let mut state = self.state.lock();
         if state.subscribers.remove(slot).has_pending {
             state.finish_pending(counters);
@@ -255,12 +255,12 @@ impl Group {
     }
 
     /// Returns the number of subscribed streams.
-    pub fn subscriber_count(&self) -> usize {
+    pub(crate) fn subscriber_count(&self) -> usize {
         self.state.lock().subscribers.len()
     }
 
     /// Buffers a batch and notifies every stream that has no notification pending.
-    pub fn push(&self, entry: Entry, counters: &Counters, wakers: &mut Vec<Waker>) {
+    pub(crate) fn push(&self, entry: Entry, counters: &Counters, wakers: &mut Vec<Waker>) {
         let mut state = self.state.lock();
         let revision = entry.batch.revision;
         assert!(revision > state.last_revision(), "batch {revision} published after {}", state.last_revision());
@@ -275,14 +275,14 @@ impl Group {
 
     /// Clears the buffer up to the end of `missed`, a range of revisions that was never published.
     /// All subscribers must read it from the history.
-    pub fn reset(&self, missed: &RangeInclusive<i64>, counters: &Counters, wakers: &mut Vec<Waker>) {
+    pub(crate) fn reset(&self, missed: &RangeInclusive<i64>, counters: &Counters, wakers: &mut Vec<Waker>) {
         let mut state = self.state.lock();
         state.clear_up_to(*missed.end(), counters);
         state.notify_subscribers(*missed.start(), wakers);
     }
 
     /// Drops the entries up to `revision`, to enforce the window's limit.
-    pub fn trim(&self, revision: i64, counters: &Counters) {
+    pub(crate) fn trim(&self, revision: i64, counters: &Counters) {
         let mut state = self.state.lock();
         while let Some(entry) = state.entries.front()
             && entry.batch.revision <= revision
@@ -295,7 +295,14 @@ impl Group {
 
     /// Takes batches newer than `seen` for the stream in `slot`: at most `count_max` batches and
     /// about `bytes_max` bytes.
-    pub fn take(&self, slot: u32, seen: i64, count_max: usize, bytes_max: usize, counters: &Counters) -> GroupSlice {
+    pub(crate) fn take(
+        &self,
+        slot: u32,
+        seen: i64,
+        count_max: usize,
+        bytes_max: usize,
+        counters: &Counters,
+    ) -> GroupSlice {
         let mut state = self.state.lock();
         let (base, last) = (state.base, state.last_revision());
         let subscriber = state.subscribers.get_mut(slot);
@@ -320,7 +327,7 @@ impl Group {
 
     /// Returns the status of a cursor that needs every revision from `next` on. If the buffer holds
     /// such batches, marks the stream in `slot` as pending, so that they are kept for it.
-    pub fn sync_cursor(&self, slot: u32, next: i64) -> CursorStatus {
+    pub(crate) fn sync_cursor(&self, slot: u32, next: i64) -> CursorStatus {
         let mut state = self.state.lock();
         let state = &mut *state;
         if next <= state.base {

@@ -39,7 +39,7 @@ pub(super) struct StoreRevision {
 
 impl StoreRevision {
     /// Holds revision `main`. Returns `None` if it is compacted.
-    pub fn new(store: Arc<Store>, main: i64) -> Option<Self> {
+    pub(crate) fn new(store: Arc<Store>, main: i64) -> Option<Self> {
         let with_previous = store.try_hold(main - 1);
         let has_previous = with_previous.is_some();
         let hold = Some(with_previous.or_else(|| store.try_hold(main))?);

@@ -30,7 +30,7 @@ mod page_cache;
 mod pages;
 mod part;
 mod query;
-pub mod range_index;
+pub(crate) mod range_index;
 mod slice;
 mod stream;
 mod synced;
@@ -44,11 +44,12 @@ mod watcher;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kelson_base::memory_budget;
+use kelson_base::proto::{RecordRef, Version};
+
 use crate::state::EventBatch;
 use crate::state::mvcc::history::ReadLimits;
 use held_revision::StoreRevision;
-use kelson_base::memory_budget;
-use kelson_base::proto::{RecordRef, Version};
 
 pub use held_revision::HeldRevision;
 pub use hub::{AccessPolicy, Hub, StreamOptions};

@@ -21,7 +21,7 @@ pub(super) struct SharedPages {
 
 impl SharedPages {
     /// Returns the encoding of page `number` if it is cached.
-    pub fn encoded(&self, number: usize) -> Option<Bytes> {
+    pub(crate) fn encoded(&self, number: usize) -> Option<Bytes> {
         self.encoded.lock().get(&number).cloned()
     }
 }
@@ -42,7 +42,7 @@ struct EvictionQueue {
 
 impl PageCache {
     /// Returns the pages of `selection`, which other cursors may have begun to measure.
-    pub fn open(&self, selection: Selection, page_bytes_max: usize) -> Arc<SharedPages> {
+    pub(crate) fn open(&self, selection: Selection, page_bytes_max: usize) -> Arc<SharedPages> {
         let mut selections = self.selections.lock();
         if let Some(shared) = selections.get(&selection).and_then(Weak::upgrade) {
             return shared;
@@ -60,12 +60,12 @@ impl PageCache {
     }
 
     /// Makes later cursors measure `selection` again.
-    pub fn invalidate(&self, selection: &Selection) {
+    pub(crate) fn invalidate(&self, selection: &Selection) {
         self.selections.lock().remove(selection);
     }
 
     /// Caches the encoding of page `number`, and evicts older pages to stay within `bytes_max`.
-    pub fn insert(&self, shared: &Arc<SharedPages>, number: usize, encoded: Bytes, bytes_max: usize) {
+    pub(crate) fn insert(&self, shared: &Arc<SharedPages>, number: usize, encoded: Bytes, bytes_max: usize) {
         let bytes = PAGE_OVERHEAD_BYTES + encoded.len();
         let mut queue = self.queue.lock();
         if shared.encoded.lock().insert(number, encoded).is_some() {

@@ -64,17 +64,17 @@ struct Measurement {
 }
 
 impl Pages {
-    pub fn new(selection: Selection, page_bytes_max: usize) -> Self {
+    pub(crate) fn new(selection: Selection, page_bytes_max: usize) -> Self {
         Self { selection, page_bytes_max, measurement: Mutex::default(), complete: OnceLock::new() }
     }
 
     /// Returns the pages once they are all measured. Does not block.
-    pub fn get(&self) -> Option<&[Page]> {
+    pub(crate) fn get(&self) -> Option<&[Page]> {
         self.complete.get().map(|pages| &**pages)
     }
 
     /// Measures some more events, if any are left. Blocks.
-    pub fn measure_step(&self, revision: &dyn HeldRevision) -> Option<()> {
+    pub(crate) fn measure_step(&self, revision: &dyn HeldRevision) -> Option<()> {
         let mut measurement = self.measurement.lock();
         let mut read_bytes = 0;
         while self.get().is_none() && read_bytes < READ_BYTES_MAX.get() {
@@ -97,7 +97,7 @@ impl Pages {
     }
 
     /// Encodes the events of `page`. Blocks.
-    pub fn encode(&self, page: &Page, revision: &dyn HeldRevision) -> Option<Bytes> {
+    pub(crate) fn encode(&self, page: &Page, revision: &dyn HeldRevision) -> Option<Bytes> {
         let mut encoded = Vec::with_capacity(page.bytes);
         let mut subs = page.subs.clone();
         while !subs.is_empty() {

@@ -31,7 +31,7 @@ pub(super) struct Assembler {
 
 impl Assembler {
     /// Returns the response that `part` completes, if any.
-    pub fn push(&mut self, part: Part) -> Option<pb::WatchResponse> {
+    pub(crate) fn push(&mut self, part: Part) -> Option<pb::WatchResponse> {
         match part {
             Part::Response(response) => return Some(response),
             Part::Start { envelope, event_bytes } => {

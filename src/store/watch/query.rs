@@ -21,6 +21,6 @@ pub(super) struct Slice {
     /// `batches` has every change in the query's range up to this revision, and possibly others.
     pub to: i64,
     /// The hub's published revision when the slice was read.
-    pub published_revision: i64,
+    pub(crate) published_revision: i64,
     pub batches: Vec<SharedBatch>,
 }

@@ -70,12 +70,12 @@ impl KeyRange {
     }
 
     /// Returns `(key, range_end)` in the etcd API's encoding.
-    pub fn to_request(&self) -> (&[u8], &[u8]) {
+    pub(crate) fn to_request(&self) -> (&[u8], &[u8]) {
         self.0.slice.split_at(self.0.header.header)
     }
 
     /// Returns true if the range contains `key`.
-    pub fn contains(&self, key: &[u8]) -> bool {
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
         match self.to_request() {
             (start, []) => key == start,
             (start, end) => key >= start && RangeEnd(end).is_after(key),
@@ -139,20 +139,20 @@ impl Hash for SingleKey {
 
 /// Maps ranges to values below 2³², and finds the values of all ranges that contain a key.
 #[derive(Debug, Default)]
-pub struct RangeIndex {
+pub(crate) struct RangeIndex {
     keys: HashMap<SingleKey, u32>,
     ranges: IntervalTree,
 }
 
 impl RangeIndex {
     /// Returns the value for exactly this range.
-    pub fn get(&self, range: &KeyRange) -> Option<usize> {
+    pub(crate) fn get(&self, range: &KeyRange) -> Option<usize> {
         let value = if range.is_single_key() { self.keys.get(range.start()).copied() } else { self.ranges.get(range) };
         value.map(|value| value as usize)
     }
 
     /// Adds a range, which must not be present yet.
-    pub fn insert(&mut self, range: &KeyRange, value: usize) {
+    pub(crate) fn insert(&mut self, range: &KeyRange, value: usize) {
         let value = value as u32;
         if range.is_single_key() {
             let previous = self.keys.insert(SingleKey(range.clone()), value);
@@ -163,7 +163,7 @@ impl RangeIndex {
     }
 
     /// Removes a range if it is present.
-    pub fn remove(&mut self, range: &KeyRange) {
+    pub(crate) fn remove(&mut self, range: &KeyRange) {
         if range.is_single_key() {
             self.keys.remove(range.start());
         } else {
@@ -172,7 +172,7 @@ impl RangeIndex {
     }
 
     /// Calls `on_match` once with the value of each range that contains `key`.
-    pub fn for_each_match(&self, key: &[u8], mut on_match: impl FnMut(usize)) {
+    pub(crate) fn for_each_match(&self, key: &[u8], mut on_match: impl FnMut(usize)) {
         if !self.keys.is_empty()
             && let Some(&value) = self.keys.get(key)
         {
@@ -182,7 +182,7 @@ impl RangeIndex {
     }
 
     /// Returns true if no range is watched.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.keys.is_empty() && self.ranges.root == NIL
     }
 }

@@ -60,7 +60,7 @@ impl SyncedDispatcher {
     ///
     /// # Errors
     /// Returns the status with which the stream must terminate.
-    pub fn step(
+    pub(crate) fn step(
         &mut self,
         hub: &Hub,
         inbox: &Inbox,

@@ -28,7 +28,7 @@ pub(super) struct UnclaimedSlices(Mutex<VecDeque<Weak<Slot>>>);
 
 impl UnclaimedSlices {
     /// Returns a slot with `slice`, and evicts the oldest slice if there are too many.
-    pub fn insert(&self, slice: Option<Slice>) -> Arc<Slot> {
+    pub(crate) fn insert(&self, slice: Option<Slice>) -> Arc<Slot> {
         let slices_max = (memory_budget::limit_bytes() / LIMIT_BYTES_PER_SLICE).clamp(SLICES_MIN, SLICES_MAX);
         let slot = Arc::new(Mutex::new(slice));
         let oldest = {

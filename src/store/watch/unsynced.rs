@@ -52,13 +52,13 @@ pub(super) enum Step {
 
 impl UnsyncedQueue {
     /// Appends a watcher to the queue.
-    pub fn push(&mut self, id: i64, serial: u32) {
+    pub(crate) fn push(&mut self, id: i64, serial: u32) {
         self.queue.push_back((id, serial));
     }
 
     /// Drops stale entries once they outnumber live entries, so that create/cancel churn cannot
     /// grow the queue without bound.
-    pub fn prune(&mut self, set: &WatchSet) {
+    pub(crate) fn prune(&mut self, set: &WatchSet) {
         if self.queue.len() > 2 * set.unsynced_count() + STALE_MIN {
             self.queue.retain(|&(id, serial)| is_waiting(set, id, serial));
         }
@@ -66,13 +66,13 @@ impl UnsyncedQueue {
 
     /// Returns true while a read of the data files is in flight.
     #[cfg(test)]
-    pub fn is_reading(&self) -> bool {
+    pub(crate) fn is_reading(&self) -> bool {
         self.reading.is_some()
     }
 
     /// Returns the number of queue entries.
     #[cfg(test)]
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.queue.len()
     }
 
@@ -80,7 +80,7 @@ impl UnsyncedQueue {
     ///
     /// # Errors
     /// Fails if a data file is unreadable, which stops the member.
-    pub fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), tonic::Status>> {
+    pub(crate) fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), tonic::Status>> {
         if let Some(reading) = &mut self.reading {
             let result = ready!(Pin::new(reading).poll(cx));
             self.reading = None;
@@ -91,7 +91,7 @@ impl UnsyncedQueue {
 
     /// Serves the next watcher. If the watcher becomes synced and its group has events for it, its
     /// subscription ID is appended to `pending`.
-    pub fn step(&mut self, hub: &Arc<Hub>, set: &mut WatchSet, pending: &mut VecDeque<usize>) -> Step {
+    pub(crate) fn step(&mut self, hub: &Arc<Hub>, set: &mut WatchSet, pending: &mut VecDeque<usize>) -> Step {
         let Some((id, serial)) = self.queue.pop_front() else {
             // Most streams never use the queue again.
             *self = Self::default();

@@ -23,7 +23,7 @@ pub(super) struct Subscription {
     /// The group of the key range.
     pub group: triomphe::Arc<Group>,
     /// Entries through this revision have already been taken from the group.
-    pub taken_revision: i64,
+    pub(crate) taken_revision: i64,
     /// The stream's watchers on the key range.
     pub watchers: Watchers,
 }
@@ -43,7 +43,7 @@ pub(super) struct WatchSet {
     hub: Arc<Hub>,
     /// One subscription per watched range. Its slab key is the subscription ID, which the group and
     /// the inbox call `group_id`.
-    pub subscriptions: Slab<Subscription>,
+    pub(crate) subscriptions: Slab<Subscription>,
     subscription_ids: HashMap<KeyRange, u32>,
     /// Maps a watch ID to `(subscription ID, index in the subscription's watchers)`.
     positions: HashMap<i64, (u32, u32)>,
@@ -61,7 +61,7 @@ pub(super) struct WatchSet {
 
 impl WatchSet {
     /// Creates an empty set whose watchers subscribe through `hub`.
-    pub fn new(hub: Arc<Hub>) -> Self {
+    pub(crate) fn new(hub: Arc<Hub>) -> Self {
         Self {
             hub,
             subscriptions: Slab::new(),
@@ -76,54 +76,54 @@ impl WatchSet {
     }
 
     /// Returns the number of watch IDs in use.
-    pub fn id_count(&self) -> usize {
+    pub(crate) fn id_count(&self) -> usize {
         self.positions.len() + self.terminated.len()
     }
 
     /// Returns true if there are no watchers. Terminated IDs do not count.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.positions.is_empty()
     }
 
     /// Returns the number of unsynced watchers.
-    pub fn unsynced_count(&self) -> usize {
+    pub(crate) fn unsynced_count(&self) -> usize {
         self.unsynced
     }
 
     /// Returns true if every watcher is synced.
-    pub fn is_synced(&self) -> bool {
+    pub(crate) fn is_synced(&self) -> bool {
         self.unsynced == 0
     }
 
     /// Returns the lowest revision at which progress may be reported to all watchers.
-    pub fn progress_from(&self) -> i64 {
+    pub(crate) fn progress_from(&self) -> i64 {
         self.progress_from.last_key_value().map_or(0, |(revision, _)| *revision)
     }
 
     /// Iterates over all watchers in no particular order.
-    pub fn iter(&self) -> impl Iterator<Item = &Watcher> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Watcher> {
         self.subscriptions.iter().flat_map(|(_, subscription)| subscription.watchers.iter())
     }
 
     /// Like [`WatchSet::iter`], with mutable access.
-    pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut Watcher> {
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Watcher> {
         self.subscriptions.iter_mut().flat_map(|(_, subscription)| subscription.watchers.iter_mut())
     }
 
     /// Returns the watcher with watch ID `id`.
-    pub fn get(&self, id: i64) -> Option<&Watcher> {
+    pub(crate) fn get(&self, id: i64) -> Option<&Watcher> {
         let (subscription_id, index) = self.position(id)?;
         Some(&self.subscriptions[subscription_id].watchers[index])
     }
 
     /// Returns a watcher's subscription ID and its index within the subscription.
-    pub fn position(&self, id: i64) -> Option<(usize, usize)> {
+    pub(crate) fn position(&self, id: i64) -> Option<(usize, usize)> {
         self.positions.get(&id).map(|&(subscription_id, index)| (subscription_id as usize, index as usize))
     }
 
     /// Returns `requested` if that ID is free. As in etcd, 0 selects the next ID that is neither in
     /// use nor previously auto-assigned.
-    pub fn allocate_id(&mut self, requested: i64) -> Result<i64, DuplicateId> {
+    pub(crate) fn allocate_id(&mut self, requested: i64) -> Result<i64, DuplicateId> {
         let in_use = |id| self.positions.contains_key(&id) || self.terminated.contains(&id);
         if requested != 0 {
             return if in_use(requested) { Err(DuplicateId) } else { Ok(requested) };
@@ -137,7 +137,12 @@ impl WatchSet {
 
     /// Inserts the watcher that `make` builds from a serial number. `make` runs after the stream
     /// has joined the group, so every revision that becomes visible later is delivered.
-    pub fn insert(&mut self, range: &KeyRange, inbox: &Arc<Inbox>, make: impl FnOnce(u32) -> Watcher) -> &Watcher {
+    pub(crate) fn insert(
+        &mut self,
+        range: &KeyRange,
+        inbox: &Arc<Inbox>,
+        make: impl FnOnce(u32) -> Watcher,
+    ) -> &Watcher {
         self.next_serial = self.next_serial.wrapping_add(1);
         let serial = self.next_serial;
         let subscription_id = match self.subscription_ids.get(range) {
@@ -167,14 +172,14 @@ impl WatchSet {
     }
 
     /// Removes the watcher, if present, and reserves its ID until the client cancels the watch.
-    pub fn terminate(&mut self, id: i64) {
+    pub(crate) fn terminate(&mut self, id: i64) {
         self.remove(id);
         self.terminated.insert(id);
     }
 
     /// Cancels a watch at the client's request and frees its ID. Returns false if the ID is not in
     /// use.
-    pub fn cancel(&mut self, id: i64) -> bool {
+    pub(crate) fn cancel(&mut self, id: i64) -> bool {
         self.terminated.remove(&id) || self.remove(id)
     }
 
@@ -205,13 +210,13 @@ impl WatchSet {
     }
 
     /// Records that `watchers` watchers have become unsynced.
-    pub fn record_unsynced(&mut self, watchers: usize) {
+    pub(crate) fn record_unsynced(&mut self, watchers: usize) {
         self.unsynced += watchers;
         self.hub.counters.unsynced.fetch_add(watchers, Ordering::Relaxed);
     }
 
     /// Records that `watchers` watchers are no longer unsynced.
-    pub fn record_synced(&mut self, watchers: usize) {
+    pub(crate) fn record_synced(&mut self, watchers: usize) {
         self.unsynced -= watchers;
         self.hub.counters.unsynced.fetch_sub(watchers, Ordering::Relaxed);
     }

@@ -25,13 +25,13 @@ pub(super) struct Watcher {
     pub serial: u32,
     /// The cursor. Every matching event before this revision has been sent or filtered out. No
     /// event at or after it has been sent.
-    pub next_revision: i64,
+    pub(crate) next_revision: i64,
     /// True if the group has, or will receive, every batch from `next_revision` on. Otherwise the
     /// watcher is in the stream's unsynced queue.
     pub synced: bool,
     /// Lowest revision that may be reported as progress: the requested start revision, or else the
     /// revision of the created response.
-    pub progress_from: i64,
+    pub(crate) progress_from: i64,
     /// The state of periodic progress notifications.
     pub progress: Progress,
     /// The options of the create request.
@@ -59,22 +59,22 @@ const NO_DELETE: u8 = 1 << 3;
 
 impl Flags {
     /// Returns true if the client asked for previous values.
-    pub fn wants_prev_kv(self) -> bool {
+    pub(crate) fn wants_prev_kv(self) -> bool {
         self.has_flag(PREV_KV)
     }
 
     /// Returns the flags for a revision whose previous values are compacted.
-    pub fn without_prev_kv(self) -> Self {
+    pub(crate) fn without_prev_kv(self) -> Self {
         Self(self.0 & !PREV_KV)
     }
 
     /// Returns true if a large response may be split.
-    pub fn wants_fragments(self) -> bool {
+    pub(crate) fn wants_fragments(self) -> bool {
         self.has_flag(FRAGMENT)
     }
 
     /// Returns true unless a filter removes changes of this kind.
-    pub fn accepts(self, kind: ChangeKind) -> bool {
+    pub(crate) fn accepts(self, kind: ChangeKind) -> bool {
         !self.has_flag(if kind == ChangeKind::Put { NO_PUT } else { NO_DELETE })
     }
 
@@ -106,7 +106,7 @@ pub(super) enum Progress {
 impl Watcher {
     /// Creates the watcher for a create request. `revision` is the store's current revision. A
     /// watcher that starts at or before it is unsynced.
-    pub fn new(request: &pb::WatchCreateRequest, id: i64, serial: u32, revision: i64) -> Self {
+    pub(crate) fn new(request: &pb::WatchCreateRequest, id: i64, serial: u32, revision: i64) -> Self {
         let (next_revision, progress_from) = match request.start_revision {
             0 => (revision + 1, revision),
             start => (start, start),
@@ -131,7 +131,7 @@ impl Watcher {
 
     /// Returns the events in `entries` from the cursor on, and moves the cursor past `last`.
     /// `entries` must be complete through `last`, and a placeholder must be alone.
-    pub fn advance(&mut self, entries: &[Entry], last: i64) -> Option<Payload> {
+    pub(crate) fn advance(&mut self, entries: &[Entry], last: i64) -> Option<Payload> {
         let mut events = Events::default();
         let first = entries.partition_point(|entry| entry.batch.revision < self.next_revision);
         self.next_revision = self.next_revision.max(last + 1);
@@ -152,7 +152,7 @@ impl Watcher {
     }
 
     /// Appends the events for some `changes` of `batch`.
-    pub fn collect_events<'a>(
+    pub(crate) fn collect_events<'a>(
         &self,
         batch: &'a EventBatch,
         changes: impl Iterator<Item = &'a Change>,
@@ -169,7 +169,7 @@ impl Watcher {
     /// Builds the response for `events`. If the client enabled fragmentation, the response is split
     /// into fragments below `fragment_bytes`, as far as event sizes allow. Returns the last
     /// response and passes earlier fragments to `emit`.
-    pub fn respond(
+    pub(crate) fn respond(
         &self,
         header: pb::ResponseHeader,
         events: Vec<Event>,
@@ -229,7 +229,7 @@ impl DerefMut for Watchers {
 
 impl Watchers {
     /// Appends a watcher.
-    pub fn push(&mut self, watcher: Watcher) {
+    pub(crate) fn push(&mut self, watcher: Watcher) {
         *self = match std::mem::take(self) {
             Self::One(first) => Self::Many(vec![first, watcher]),
             Self::Many(empty) if empty.is_empty() => Self::One(watcher),
@@ -241,7 +241,7 @@ impl Watchers {
     }
 
     /// Removes the watcher at `index` and moves the last watcher into its position.
-    pub fn swap_remove(&mut self, index: usize) -> Watcher {
+    pub(crate) fn swap_remove(&mut self, index: usize) -> Watcher {
         match std::mem::take(self) {
             Self::One(watcher) => watcher,
             Self::Many(mut watchers) => {

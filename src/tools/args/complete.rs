@@ -7,9 +7,9 @@ use super::{Command, ExitError, Kind, Matches, help, print, resolve};
 
 /// The hidden command that the scripts call with the words up to the cursor. The last word is the
 /// one to complete.
-pub const COMPLETE_COMMAND: &str = "__complete";
+pub(crate) const COMPLETE_COMMAND: &str = "__complete";
 /// The supported shells.
-pub const SHELLS: &[&str] = &["bash", "zsh", "fish", "powershell"];
+pub(crate) const SHELLS: &[&str] = &["bash", "zsh", "fish", "powershell"];
 
 /// Bash also splits words at `:`, `=` and `@`, so the script first joins the parts of each argument.
 const BASH: &str = r#"_TOOL() {
@@ -48,7 +48,7 @@ const POWERSHELL: &str = r#"Register-ArgumentCompleter -Native -CommandName 'TOO
 "#;
 
 /// Runs `completion SHELL`.
-pub async fn print_script(matches: Matches) -> Result<(), ExitError> {
+pub(crate) async fn print_script(matches: Matches) -> Result<(), ExitError> {
     let script = match &matches.args[0][..] {
         b"bash" => BASH,
         b"zsh" => ZSH,
@@ -60,7 +60,7 @@ pub async fn print_script(matches: Matches) -> Result<(), ExitError> {
 
 /// Returns the completions of the last word, one per line, each followed by a tab and a
 /// description.
-pub fn completions(root: &'static Command, mut words: Vec<OsString>) -> String {
+pub(crate) fn completions(root: &'static Command, mut words: Vec<OsString>) -> String {
     let last = words.pop().unwrap_or_default().to_string_lossy().into_owned();
     let previous = words.last().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();
     let Ok((path, _)) = resolve::find(root, words) else { return String::new() };
@@ -75,13 +75,13 @@ pub fn completions(root: &'static Command, mut words: Vec<OsString>) -> String {
 }
 
 /// Returns a command's subcommands and fixed arguments, with their descriptions.
-pub fn arguments(command: &Command) -> Vec<(String, &'static str)> {
+pub(crate) fn arguments(command: &Command) -> Vec<(String, &'static str)> {
     let children = command.commands.iter().map(|child| (child.name.to_owned(), child.short));
     children.chain(command.choices.iter().map(|choice| (choice.to_string(), ""))).collect()
 }
 
 /// Lists the candidates that start with `prefix`, in the format that the scripts read.
-pub fn render(mut candidates: Vec<(String, &str)>, prefix: &str) -> String {
+pub(crate) fn render(mut candidates: Vec<(String, &str)>, prefix: &str) -> String {
     candidates.retain(|(name, _)| name.starts_with(prefix));
     candidates.sort();
     candidates.dedup_by(|next, first| next.0 == first.0);
@@ -92,7 +92,7 @@ pub fn render(mut candidates: Vec<(String, &str)>, prefix: &str) -> String {
 }
 
 /// Runs `help [command]`.
-pub async fn print_help(matches: Matches) -> Result<(), ExitError> {
+pub(crate) async fn print_help(matches: Matches) -> Result<(), ExitError> {
     let root = matches.path[0];
     let words = matches.args.iter().map(|word| String::from_utf8_lossy(word).into_owned()).collect::<Vec<_>>();
     match resolve::find(root, words.iter().map(OsString::from).collect()) {

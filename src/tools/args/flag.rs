@@ -4,7 +4,7 @@ use super::number;
 
 /// The type of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub(crate) enum Kind {
     /// Any string.
     Text,
     /// A boolean. The flag without a value means true.
@@ -23,7 +23,7 @@ pub enum Kind {
 
 /// The definition of a flag.
 #[derive(Clone, Copy, Debug)]
-pub struct Flag {
+pub(crate) struct Flag {
     /// The long name, without leading dashes.
     pub name: &'static str,
     /// The one-letter shorthand.
@@ -59,79 +59,79 @@ const fn flag(kind: Kind, name: &'static str, default: &'static str, help: &'sta
 }
 
 /// Defines a string flag.
-pub const fn text(name: &'static str, default: &'static str, help: &'static str) -> Flag {
+pub(crate) const fn text(name: &'static str, default: &'static str, help: &'static str) -> Flag {
     flag(Kind::Text, name, default, help)
 }
 
 /// Defines a string flag with a named value and no default. Read it with [`super::Matches::value`].
-pub const fn option(name: &'static str, value_name: &'static str, help: &'static str) -> Flag {
+pub(crate) const fn option(name: &'static str, value_name: &'static str, help: &'static str) -> Flag {
     Flag { value_name, ..text(name, "", help) }
 }
 
 /// Defines a boolean flag that defaults to false.
-pub const fn switch(name: &'static str, help: &'static str) -> Flag {
+pub(crate) const fn switch(name: &'static str, help: &'static str) -> Flag {
     flag(Kind::Switch, name, "false", help)
 }
 
 /// Defines a signed integer flag.
-pub const fn int(name: &'static str, default: &'static str, help: &'static str) -> Flag {
+pub(crate) const fn int(name: &'static str, default: &'static str, help: &'static str) -> Flag {
     flag(Kind::Int, name, default, help)
 }
 
 /// Defines an unsigned integer flag.
-pub const fn uint(name: &'static str, default: &'static str, help: &'static str) -> Flag {
+pub(crate) const fn uint(name: &'static str, default: &'static str, help: &'static str) -> Flag {
     flag(Kind::Uint, name, default, help)
 }
 
 /// Defines a duration flag.
-pub const fn duration(name: &'static str, default: &'static str, help: &'static str) -> Flag {
+pub(crate) const fn duration(name: &'static str, default: &'static str, help: &'static str) -> Flag {
     flag(Kind::Duration, name, default, help)
 }
 
 /// Defines a flag with an optional duration; see [`Kind::Interval`].
-pub const fn interval(name: &'static str, default: &'static str, help: &'static str) -> Flag {
+pub(crate) const fn interval(name: &'static str, default: &'static str, help: &'static str) -> Flag {
     flag(Kind::Interval, name, default, help)
 }
 
 /// Defines a list flag.
-pub const fn list(name: &'static str, default: &'static str, help: &'static str) -> Flag {
+pub(crate) const fn list(name: &'static str, default: &'static str, help: &'static str) -> Flag {
     flag(Kind::List, name, default, help)
 }
 
 impl Flag {
     /// Adds a one-letter shorthand.
-    pub const fn short(self, letter: char) -> Self {
+    pub(crate) const fn short(self, letter: char) -> Self {
         Self { short: Some(letter), ..self }
     }
 
     /// Makes a boolean flag default to true. `--flag=false` turns it off.
-    pub const fn default_true(self) -> Self {
+    pub(crate) const fn default_true(self) -> Self {
         Self { default: "true", ..self }
     }
 
     /// Omits the flag from the usage.
-    pub const fn hidden(self) -> Self {
+    pub(crate) const fn hidden(self) -> Self {
         Self { is_hidden: true, ..self }
     }
 
     /// Makes the flag mandatory.
-    pub const fn required(self) -> Self {
+    pub(crate) const fn required(self) -> Self {
         Self { is_required: true, ..self }
     }
 
     /// Makes the default value count as not set, for scripts that spell out every flag.
-    pub const fn unset_by_default_value(self) -> Self {
+    pub(crate) const fn unset_by_default_value(self) -> Self {
         Self { is_unset_by_default_value: true, ..self }
     }
 
     /// Returns true if `value` is a spelling of the default.
-    pub fn is_default(&self, value: &str) -> bool {
+    pub(crate) fn is_default(&self, value: &str) -> bool {
         value == self.default
             || self.kind == Kind::Switch && number::parse_switch(value) == number::parse_switch(self.default)
     }
 
     /// Validates a value for this flag. The error message matches pflag's.
-    pub fn validate(&self, value: &str) -> Result<(), String> {
+    pub(crate) fn validate(&self, value: &str) -> Result<(), String> {
         let checked = match self.kind {
             Kind::Text | Kind::List => Ok(()),
             Kind::Switch => number::parse_switch(value).map(drop),

@@ -5,12 +5,12 @@ use super::quote::quote;
 use super::{Command, Flag, Kind};
 
 /// Returns the full name of a command, such as `etcdctl lease grant`.
-pub fn full_name(path: &[&'static Command]) -> String {
+pub(crate) fn full_name(path: &[&'static Command]) -> String {
     path.iter().map(|command| command.name).collect::<Vec<_>>().join(" ")
 }
 
 /// Renders the output of `--help`: the description, the usage and the footer.
-pub fn render(path: &[&'static Command]) -> String {
+pub(crate) fn render(path: &[&'static Command]) -> String {
     let (root, command) = (path[0], path[path.len() - 1]);
     if root.footer.is_empty() {
         return usage(path);
@@ -20,7 +20,7 @@ pub fn render(path: &[&'static Command]) -> String {
 }
 
 /// Renders the synopsis, examples, subcommands and flags.
-pub fn usage(path: &[&'static Command]) -> String {
+pub(crate) fn usage(path: &[&'static Command]) -> String {
     let (command, name) = (path[path.len() - 1], full_name(path));
     let mut text = "Usage:".to_owned();
     if command.run.is_some() {
@@ -74,7 +74,7 @@ fn render_flag_section(title: &str, flags: &[Flag], help: Option<&String>) -> St
 
 /// Renders one line per flag, sorted by name. If `help` is set, adds `--help` with that
 /// description.
-pub fn render_flags(flags: &[Flag], help: Option<&str>) -> String {
+pub(crate) fn render_flags(flags: &[Flag], help: Option<&str>) -> String {
     let mut lines: Vec<_> = flags.iter().map(|flag| (flag.name, flag_synopsis(flag), flag_description(flag))).collect();
     lines.extend(help.map(|help| ("help", "  -h, --help".to_owned(), help.to_owned())));
     lines.sort_by_key(|(name, ..)| *name);

@@ -19,7 +19,7 @@ use super::{Command, ExitError, Flag, Kind, native, number, resolve};
 
 /// The parsed flags and arguments of a command.
 #[derive(Clone)]
-pub struct Matches {
+pub(crate) struct Matches {
     /// The positional arguments, which need not be UTF-8.
     pub args: Vec<Bytes>,
     /// The number of positional arguments before `--`, if it is present.
@@ -34,7 +34,7 @@ type RemainingArgs = vec::IntoIter<OsString>;
 
 impl Matches {
     /// Parses the arguments of the last command in `path`.
-    pub fn parse(path: &[&'static Command], args: Vec<OsString>) -> Result<Self, String> {
+    pub(crate) fn parse(path: &[&'static Command], args: Vec<OsString>) -> Result<Self, String> {
         let mut matches =
             Self { args: Vec::new(), args_before_dashes: None, path: path.to_vec(), values: BTreeMap::new() };
         let flags = resolve::flags(path);
@@ -57,7 +57,7 @@ impl Matches {
     }
 
     /// Wraps flag values that were parsed under other names or by another command.
-    pub fn from_values(values: impl IntoIterator<Item = (&'static str, String)>) -> Self {
+    pub(crate) fn from_values(values: impl IntoIterator<Item = (&'static str, String)>) -> Self {
         let values = values.into_iter().map(|(name, value)| (name, vec![value])).collect();
         Self { args: Vec::new(), args_before_dashes: None, path: Vec::new(), values }
     }
@@ -140,7 +140,7 @@ impl Matches {
     }
 
     /// Checks the positional arguments and required flags against the command's definition.
-    pub fn validate(&self) -> Result<(), String> {
+    pub(crate) fn validate(&self) -> Result<(), String> {
         let command = self.command();
         if let Some(count) = command.args.filter(|count| *count != self.args.len()) {
             return Err(format!("accepts {count} arg(s), received {}", self.args.len()));
@@ -155,13 +155,13 @@ impl Matches {
     }
 
     /// Returns exactly `N` positional arguments as strings, or fails with `message`.
-    pub fn exact_args<const N: usize>(&self, message: &str) -> Result<[String; N], ExitError> {
+    pub(crate) fn exact_args<const N: usize>(&self, message: &str) -> Result<[String; N], ExitError> {
         let names: Vec<_> = self.args.iter().map(|name| String::from_utf8_lossy(name).into_owned()).collect();
         names.try_into().map_err(|_| ExitError::args(message))
     }
 
     /// Returns the only positional argument, which the usage calls `name`.
-    pub fn single_arg(&self, name: &str) -> Result<&str, String> {
+    pub(crate) fn single_arg(&self, name: &str) -> Result<&str, String> {
         self.reject_args_after(1)?;
         let arg = self.args.first().ok_or_else(|| format!("missing required argument {name}"))?;
         let arg = str::from_utf8(arg).map_err(|_| format!("argument {name} is not valid UTF-8"))?;
@@ -172,7 +172,7 @@ impl Matches {
     }
 
     /// Fails if there are more than `count` positional arguments.
-    pub fn reject_args_after(&self, count: usize) -> Result<(), String> {
+    pub(crate) fn reject_args_after(&self, count: usize) -> Result<(), String> {
         self.args.get(count).map_or(Ok(()), |arg| Err(format!("unexpected argument {}", String::from_utf8_lossy(arg))))
     }
 
@@ -181,33 +181,33 @@ impl Matches {
     }
 
     /// Returns true if the flag was set on the command line or in the environment.
-    pub fn is_given(&self, name: &str) -> bool {
+    pub(crate) fn is_given(&self, name: &str) -> bool {
         self.values.contains_key(name)
     }
 
     /// Returns the last value of a flag, or its default.
-    pub fn text(&self, name: &str) -> &str {
+    pub(crate) fn text(&self, name: &str) -> &str {
         self.value(name).unwrap_or_else(|| self.flag(name).map_or("", |flag| flag.default))
     }
 
     /// Returns the last value of a flag, or `None` if the flag is not set.
-    pub fn value(&self, name: &str) -> Option<&str> {
+    pub(crate) fn value(&self, name: &str) -> Option<&str> {
         self.values.get(name)?.last().map(String::as_str)
     }
 
     /// Returns the trimmed and unquoted items of all occurrences of a flag, joined by commas.
-    pub fn joined(&self, name: &str) -> Option<String> {
+    pub(crate) fn joined(&self, name: &str) -> Option<String> {
         Some(endpoint::split(&self.values.get(name)?.join(",")).join(","))
     }
 
     /// Returns the value of a boolean flag that defaults to false and has not been validated.
-    pub fn try_is_on(&self, name: &str) -> Result<bool, String> {
+    pub(crate) fn try_is_on(&self, name: &str) -> Result<bool, String> {
         let value = self.value(name).unwrap_or("false");
         parse_bool(value).map_err(|reason| format!("invalid value {value:?} for --{name}: {reason}"))
     }
 
     /// Returns all items of a list flag.
-    pub fn list(&self, name: &str) -> Vec<String> {
+    pub(crate) fn list(&self, name: &str) -> Vec<String> {
         let default = [self.text(name).to_owned()];
         let values = self.values.get(name).map_or(&default[..], |values| values);
         let parts = values.iter().filter(|value| !value.is_empty()).flat_map(|value| value.split(','));
@@ -215,27 +215,27 @@ impl Matches {
     }
 
     /// Returns the value of a boolean flag.
-    pub fn is_on(&self, name: &str) -> bool {
+    pub(crate) fn is_on(&self, name: &str) -> bool {
         number::parse_switch(self.text(name)).unwrap_or(false)
     }
 
     /// Returns the value of a signed integer flag.
-    pub fn int(&self, name: &str) -> i64 {
+    pub(crate) fn int(&self, name: &str) -> i64 {
         number::parse_int_literal(self.text(name)).expect("validated during parsing")
     }
 
     /// Returns the value of an unsigned integer flag.
-    pub fn uint(&self, name: &str) -> u64 {
+    pub(crate) fn uint(&self, name: &str) -> u64 {
         number::parse_uint_literal(self.text(name)).expect("validated during parsing")
     }
 
     /// Returns the value of a duration flag.
-    pub fn duration(&self, name: &str) -> Duration {
+    pub(crate) fn duration(&self, name: &str) -> Duration {
         number::parse_duration(self.text(name)).expect("validated during parsing")
     }
 
     /// Returns the value of an interval flag, or `None` if the flag is not set.
-    pub fn interval(&self, name: &str) -> Option<Duration> {
+    pub(crate) fn interval(&self, name: &str) -> Option<Duration> {
         self.is_given(name).then(|| number::parse_interval(self.text(name)).expect("validated during parsing"))
     }
 
@@ -244,7 +244,7 @@ impl Matches {
     }
 
     /// Returns the flags inherited from parent commands with their values, sorted by name.
-    pub fn global_flags(&self) -> impl Iterator<Item = (&'static Flag, String)> {
+    pub(crate) fn global_flags(&self) -> impl Iterator<Item = (&'static Flag, String)> {
         let ancestors = &self.path[..self.path.len().saturating_sub(1)];
         let mut flags: Vec<&'static Flag> = ancestors.iter().flat_map(|command| command.persistent_flags).collect();
         flags.sort_by_key(|flag| flag.name);
@@ -259,7 +259,7 @@ impl Matches {
     ///
     /// # Errors
     /// Returns the name of a variable whose flag is also set on the command line.
-    pub fn read_environment(
+    pub(crate) fn read_environment(
         &mut self,
         prefix: &str,
         environment: impl IntoIterator<Item = (OsString, OsString)>,
@@ -288,7 +288,7 @@ impl Matches {
     ///
     /// # Errors
     /// Fails if a flag is set in both places, or a value is not UTF-8.
-    pub fn with_environment(
+    pub(crate) fn with_environment(
         &self,
         prefix: &str,
         flags: &[Flag],
@@ -323,7 +323,7 @@ fn warn_about_stray_character(variable: &str, value: &str) {
 }
 
 /// Returns the name of a flag's environment variable, without the tool's prefix.
-pub fn env_var_suffix(flag: &str) -> String {
+pub(crate) fn env_var_suffix(flag: &str) -> String {
     flag.to_uppercase().replace('-', "_")
 }
 

@@ -6,35 +6,35 @@
 //! abbreviated commands, flags in any position, the help layout and Go's error messages. Rust's
 //! argument parsers do not reproduce these byte for byte.
 
-pub mod complete;
+pub(crate) mod complete;
 mod flag;
-pub mod help;
+pub(crate) mod help;
 mod matches;
-pub mod native;
-pub mod number;
-pub mod quote;
-pub mod resolve;
+pub(crate) mod native;
+pub(crate) mod number;
+pub(crate) mod quote;
+pub(crate) mod resolve;
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
 use std::pin::Pin;
 use std::process::ExitCode;
 
-pub use crate::console::print_stderr;
+pub(crate) use crate::console::print_stderr;
 use crate::process::startup::is_invoked_as;
 
-pub use flag::{Flag, Kind, duration, int, interval, list, option, switch, text, uint};
-pub use matches::{Matches, env_var_suffix};
-pub use native::CommandError;
+pub(crate) use flag::{Flag, Kind, duration, int, interval, list, option, switch, text, uint};
+pub(crate) use matches::{Matches, env_var_suffix};
+pub(crate) use native::CommandError;
 
 /// The function that executes a command.
-pub type Handler = fn(Matches) -> Pin<Box<dyn Future<Output = Result<(), ExitError>>>>;
+pub(crate) type Handler = fn(Matches) -> Pin<Box<dyn Future<Output = Result<(), ExitError>>>>;
 
 /// A handler that runs outside any runtime and returns the command's output.
-pub type BlockingHandler = fn(&Matches) -> Result<String, CommandError>;
+pub(crate) type BlockingHandler = fn(&Matches) -> Result<String, CommandError>;
 
 /// A node in a tool's command tree, modelled on `cobra.Command`.
-pub struct Command {
+pub(crate) struct Command {
     /// The name typed on the command line.
     pub name: &'static str,
     /// The argument synopsis for the usage line. kelson's own commands may have several lines.
@@ -71,7 +71,7 @@ pub struct Command {
 
 impl Command {
     /// Defaults for struct update syntax in constants.
-    pub const EMPTY: Self = Self {
+    pub(crate) const EMPTY: Self = Self {
         name: "",
         usage: "",
         short: "",
@@ -93,7 +93,7 @@ impl Command {
 
 /// A command failure with its exit code.
 #[derive(Debug, PartialEq, Eq)]
-pub struct ExitError {
+pub(crate) struct ExitError {
     /// The process exit code.
     pub code: u8,
     /// The message to print after `Error: `, or `None` if the failure was already reported.
@@ -101,47 +101,47 @@ pub struct ExitError {
 }
 
 /// The exit codes of etcd's tools.
-pub mod exit {
+pub(crate) mod exit {
     /// A general error.
-    pub const ERROR: u8 = 1;
+    pub(crate) const ERROR: u8 = 1;
     /// Connecting or authenticating failed.
-    pub const CONNECTION: u8 = 2;
+    pub(crate) const CONNECTION: u8 = 2;
     /// A usage error of the server and of some of kelson's own commands.
-    pub const USAGE: u8 = 2;
+    pub(crate) const USAGE: u8 = 2;
     /// The input on stdin is invalid.
-    pub const INPUT: u8 = 3;
+    pub(crate) const INPUT: u8 = 3;
     /// A flag has an unsupported value.
-    pub const FEATURE: u8 = 4;
+    pub(crate) const FEATURE: u8 = 4;
     /// The server interrupted the operation.
-    pub const INTERRUPTED: u8 = 5;
+    pub(crate) const INTERRUPTED: u8 = 5;
     /// The arguments are invalid.
-    pub const ARGS: u8 = 128;
+    pub(crate) const ARGS: u8 = 128;
 }
 
 impl ExitError {
     /// Creates an error with an exit code and a message.
-    pub fn new(code: u8, text: impl ToString) -> Self {
+    pub(crate) fn new(code: u8, text: impl ToString) -> Self {
         Self { code, text: Some(text.to_string()) }
     }
 
     /// Creates a general error.
-    pub fn error(text: impl ToString) -> Self {
+    pub(crate) fn error(text: impl ToString) -> Self {
         Self::new(exit::ERROR, text)
     }
 
     /// Creates an error for invalid arguments.
-    pub fn args(text: impl ToString) -> Self {
+    pub(crate) fn args(text: impl ToString) -> Self {
         Self::new(exit::ARGS, text)
     }
 
     /// Creates an error that only sets the exit code.
-    pub fn silent(code: u8) -> Self {
+    pub(crate) fn silent(code: u8) -> Self {
         Self { code, text: None }
     }
 }
 
 /// Resolves the command named by `args` and runs it.
-pub fn run(root: &'static Command, args: Vec<OsString>) -> ExitCode {
+pub(crate) fn run(root: &'static Command, args: Vec<OsString>) -> ExitCode {
     let outcome = match args.split_first() {
         Some((first, words)) if first == complete::COMPLETE_COMMAND => {
             print(complete::completions(root, words.to_vec()))
@@ -196,7 +196,7 @@ async fn dispatch(root: &'static Command, args: Vec<OsString>) -> Result<(), Exi
 /// Returns true if errors may include hints that etcd's tools do not print. When the binary is
 /// invoked as one of those tools, hints go only to a terminal, because scripts may compare the
 /// exact output.
-pub fn are_hints_allowed() -> bool {
+pub(crate) fn are_hints_allowed() -> bool {
     io::stderr().is_terminal() || !["etcdctl", "etcdutl"].into_iter().any(is_invoked_as)
 }
 
@@ -204,7 +204,7 @@ pub fn are_hints_allowed() -> bool {
 const BROKEN_PIPE: u8 = 128 + 13;
 
 /// Writes to stdout. If the reader has closed the pipe, as `head` does, fails without a message.
-pub fn print(text: impl AsRef<[u8]>) -> Result<(), ExitError> {
+pub(crate) fn print(text: impl AsRef<[u8]>) -> Result<(), ExitError> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_ref()).and_then(|()| out.flush()) {
         Ok(()) => Ok(()),
@@ -214,7 +214,7 @@ pub fn print(text: impl AsRef<[u8]>) -> Result<(), ExitError> {
 }
 
 /// Writes a transient progress message to stderr, without a newline.
-pub fn print_progress(text: &str) {
+pub(crate) fn print_progress(text: &str) {
     let mut out = io::stderr().lock();
     // Progress output is best effort.
     drop(out.write_all(text.as_bytes()).and_then(|()| out.flush()));

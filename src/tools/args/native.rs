@@ -14,7 +14,7 @@ use super::{Command, Flag, Kind, Matches, exit, resolve};
 use crate::console::{print, print_before_failure, print_error, print_stderr};
 
 /// The parent of kelson's own commands.
-pub const ROOT: Command = Command { name: "kelson", usage_exit_code: exit::USAGE, ..Command::EMPTY };
+pub(crate) const ROOT: Command = Command { name: "kelson", usage_exit_code: exit::USAGE, ..Command::EMPTY };
 
 const HELP_COLUMNS: usize = 100;
 const KEY_FLAGS: [&str; 2] = ["encryption-key-file", "encryption-kms"];
@@ -23,7 +23,7 @@ const PATH_FLAGS: [&str; 5] = ["data-dir", "wal-dir", "from", "from-wal-dir", "b
 
 /// The failure of a blocking command.
 #[derive(Debug, thiserror::Error)]
-pub enum CommandError {
+pub(crate) enum CommandError {
     /// The command line is invalid.
     #[error("{0}")]
     Usage(String),
@@ -37,12 +37,12 @@ pub enum CommandError {
 
 impl CommandError {
     /// Wraps the message of `error` in [`Self::Failed`].
-    pub fn failed(error: impl std::fmt::Display) -> Self {
+    pub(crate) fn failed(error: impl std::fmt::Display) -> Self {
         Self::Failed(error.to_string())
     }
 
     /// Wraps `reason` in [`Self::Usage`].
-    pub fn usage(reason: impl Into<String>) -> Self {
+    pub(crate) fn usage(reason: impl Into<String>) -> Self {
         Self::Usage(reason.into())
     }
 }
@@ -54,7 +54,7 @@ impl From<String> for CommandError {
 }
 
 /// Runs the last command in `path` with the arguments that follow its name.
-pub fn run(path: &[&'static Command], args: Vec<OsString>) -> ExitCode {
+pub(crate) fn run(path: &[&'static Command], args: Vec<OsString>) -> ExitCode {
     let command = path[path.len() - 1];
     if !command.commands.is_empty() {
         return run_group(path, args);
@@ -88,7 +88,7 @@ pub fn run(path: &[&'static Command], args: Vec<OsString>) -> ExitCode {
 ///
 /// # Errors
 /// Fails if a key flag or variable is empty or misspelt.
-pub fn with_key_variables(mut matches: Matches) -> Result<Matches, String> {
+pub(crate) fn with_key_variables(mut matches: Matches) -> Result<Matches, String> {
     match KEY_FLAGS.iter().find(|name| matches.is_given(name)) {
         Some(name) if KEY_FLAGS.iter().all(|name| matches.value(name).is_none_or(str::is_empty)) => {
             return Err(format!("--{name} is empty: give it a value, or remove it"));
@@ -135,7 +135,7 @@ fn run_group(path: &[&'static Command], mut args: Vec<OsString>) -> ExitCode {
 }
 
 /// Parses and validates the arguments. The error suggests a flag for a likely typo.
-pub fn parse(path: &[&'static Command], args: Vec<OsString>) -> Result<Matches, String> {
+pub(crate) fn parse(path: &[&'static Command], args: Vec<OsString>) -> Result<Matches, String> {
     let not_utf8 = args.iter().find(|arg| arg.to_str().is_none()).cloned();
     let matches =
         Matches::parse(path, args).map_err(|reason| format!("{reason}{}", resolve::suggest_flag(path, &reason)))?;
@@ -150,18 +150,18 @@ pub fn parse(path: &[&'static Command], args: Vec<OsString>) -> Result<Matches, 
 }
 
 /// Reports a failed operation and returns exit code 1.
-pub fn failure(reason: &str) -> ExitCode {
+pub(crate) fn failure(reason: &str) -> ExitCode {
     print_error(&format!("error: {reason}"))
 }
 
 /// Reports an invalid command line and returns the command's exit code for it.
-pub fn usage_error(path: &[&'static Command], reason: &str) -> ExitCode {
+pub(crate) fn usage_error(path: &[&'static Command], reason: &str) -> ExitCode {
     print_stderr(&format!("error: {reason}\nsee: {} --help", full_name(path)));
     ExitCode::from(path[path.len() - 1].usage_exit_code)
 }
 
 /// Renders `--help`: the description, usage, subcommands, examples and flags.
-pub fn help(path: &[&'static Command]) -> String {
+pub(crate) fn help(path: &[&'static Command]) -> String {
     let (command, name) = (path[path.len() - 1], full_name(path));
     let mut text = if command.long.is_empty() { format!("{}.", command.short) } else { command.long.to_owned() };
     text += "\n\nUsage:\n";

@@ -15,12 +15,12 @@ fn strconv_error(function: &str, text: &str, reason: &str) -> String {
 }
 
 /// Parses a signed integer in base `radix`.
-pub fn parse_int_radix(text: &str, radix: u32) -> Result<i64, String> {
+pub(crate) fn parse_int_radix(text: &str, radix: u32) -> Result<i64, String> {
     i64::from_str_radix(text, radix).map_err(|error| strconv_error("ParseInt", text, error_reason(error.kind())))
 }
 
 /// Parses an unsigned integer in base `radix`.
-pub fn parse_uint_radix(text: &str, radix: u32) -> Result<u64, String> {
+pub(crate) fn parse_uint_radix(text: &str, radix: u32) -> Result<u64, String> {
     if text.starts_with('+') {
         return Err(strconv_error("ParseUint", text, SYNTAX_ERROR));
     }
@@ -35,31 +35,31 @@ fn error_reason(kind: &IntErrorKind) -> &'static str {
 }
 
 /// Parses a signed flag value, which may have a base prefix such as `0x`.
-pub fn parse_int_literal(text: &str) -> Result<i64, String> {
+pub(crate) fn parse_int_literal(text: &str) -> Result<i64, String> {
     parse_int(text).map_err(|error| {
         strconv_error("ParseInt", text, if error.starts_with(RANGE_ERROR) { RANGE_ERROR } else { SYNTAX_ERROR })
     })
 }
 
 /// Like [`parse_int_literal`], for unsigned values.
-pub fn parse_uint_literal(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_uint_literal(text: &str) -> Result<u64, String> {
     parse_uint(text).map_err(|error| {
         strconv_error("ParseUint", text, if error.starts_with(RANGE_ERROR) { RANGE_ERROR } else { SYNTAX_ERROR })
     })
 }
 
 /// Parses a boolean.
-pub fn parse_switch(text: &str) -> Result<bool, String> {
+pub(crate) fn parse_switch(text: &str) -> Result<bool, String> {
     parse_bool(text).map_err(|_| strconv_error("ParseBool", text, SYNTAX_ERROR))
 }
 
 /// Parses a duration. A negative duration has already elapsed, so it becomes zero.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     parse_duration_or_zero(text).map_err(|_| duration_error(text))
 }
 
 /// Parses a duration whose unit defaults to seconds.
-pub fn parse_interval(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_interval(text: &str) -> Result<Duration, String> {
     let seconds = text.parse::<f64>().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     seconds.map_or_else(|| parse_duration(text), Ok)
 }

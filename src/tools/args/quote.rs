@@ -8,7 +8,7 @@ use icu_properties::props::{GeneralCategory, GeneralCategoryGroup};
 
 /// Returns `text` as a double-quoted Go string literal. The encoding is lossless, even for invalid
 /// UTF-8.
-pub fn quote(text: impl AsRef<[u8]>) -> String {
+pub(crate) fn quote(text: impl AsRef<[u8]>) -> String {
     let mut quoted = String::from("\"");
     for chunk in text.as_ref().utf8_chunks() {
         chunk.valid().chars().for_each(|c| push_escaped(&mut quoted, c));
@@ -51,7 +51,7 @@ fn is_printable(c: char) -> bool {
 }
 
 /// Parses a Go string literal at the start of `text`. Returns its value and the remaining input.
-pub fn unquote(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
+pub(crate) fn unquote(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     let (&delimiter, mut rest) = text.split_first()?;
     let mut decoded = Vec::new();
     match delimiter {

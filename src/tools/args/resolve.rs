@@ -14,7 +14,7 @@ static HELP: Flag = super::switch("help", "").short('h');
 
 /// Returns the path from the root to the selected command, and the arguments without the command
 /// names.
-pub fn find(
+pub(crate) fn find(
     root: &'static Command,
     mut args: Vec<OsString>,
 ) -> Result<(Vec<&'static Command>, Vec<OsString>), ExitError> {
@@ -42,7 +42,7 @@ pub fn find(
 }
 
 /// Returns all flags that a command accepts: its own, the inherited flags and `--help`.
-pub fn flags(path: &[&'static Command]) -> Vec<&'static Flag> {
+pub(crate) fn flags(path: &[&'static Command]) -> Vec<&'static Flag> {
     let mut flags = declared_flags(path);
     if flags.iter().all(|flag| flag.name != HELP.name) {
         flags.push(&HELP);
@@ -100,13 +100,13 @@ fn suggestions(root: &Command, word: &str) -> String {
 }
 
 /// Returns a "did you mean" hint for an unknown-flag error, or an empty string.
-pub fn suggest_flag(path: &[&'static Command], error: &str) -> String {
+pub(crate) fn suggest_flag(path: &[&'static Command], error: &str) -> String {
     let unknown = error.strip_prefix("unknown flag: --");
     unknown.map_or_else(String::new, |name| did_you_mean(name, flags(path).iter().map(|flag| flag.name)))
 }
 
 /// Formats the error for an unknown subcommand, with a hint if a similar name exists.
-pub fn unknown_subcommand_message(path: &[&'static Command], word: &str) -> String {
+pub(crate) fn unknown_subcommand_message(path: &[&'static Command], word: &str) -> String {
     let names = path.last().into_iter().flat_map(|command| command.commands).map(|child| child.name);
     format!("unknown command {} for {}{}", quote(word), quote(help::full_name(path)), did_you_mean(word, names))
 }

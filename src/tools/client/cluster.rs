@@ -36,7 +36,7 @@ const FIRST_RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
 const LEARNER_UNSUPPORTED: &str = "etcdserver: rpc not supported for learner";
 
 /// A client for a cluster or a single member.
-pub struct Client {
+pub(crate) struct Client {
     dialer: Arc<PoolDialer>,
     access: Arc<ConnectOptions>,
     /// Time limit for one request, including retries.
@@ -64,7 +64,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if an endpoint or a TLS file is invalid.
-    pub fn new(endpoints: &[String], access: Arc<ConnectOptions>, timeout: Duration) -> Result<Self, String> {
+    pub(crate) fn new(endpoints: &[String], access: Arc<ConnectOptions>, timeout: Duration) -> Result<Self, String> {
         let remotes = endpoints.iter().map(|endpoint| Remote::new(&access.tls, endpoint)).collect::<Result<_, _>>()?;
         let dialer = Arc::new(PoolDialer::new(remotes, access.dial_timeout));
         let session = Mutex::new(Session { channel: dialer.channel(&access.transport), token: None });
@@ -81,7 +81,7 @@ impl Client {
     }
 
     /// Authenticates and stores the token for later requests.
-    pub async fn log_in(&self, time_limit: Duration) -> Result<(), Error> {
+    pub(crate) async fn log_in(&self, time_limit: Duration) -> Result<(), Error> {
         let future = async {
             if matches!(self.access.identity, Identity::User { .. }) {
                 self.wait_ready().await;
@@ -97,13 +97,13 @@ impl Client {
     }
 
     /// Switches to the next member and logs in again. Used to resume long-lived streams.
-    pub async fn reconnect(&self) -> Result<(), Error> {
+    pub(crate) async fn reconnect(&self) -> Result<(), Error> {
         self.rotate_endpoint();
         self.log_in(self.timeout).await
     }
 
     /// Sends an HTTP GET request for `path` to a member.
-    pub async fn http_get(&self, path: &str) -> Result<Response<Bytes>, String> {
+    pub(crate) async fn http_get(&self, path: &str) -> Result<Response<Bytes>, String> {
         let future = async {
             let stream = self.dialer.dial().await;
             let mut request = Request::builder();
@@ -117,35 +117,35 @@ impl Client {
 
     /// Returns the assumed lease lifetime before the first renewal: the dial timeout plus one
     /// second, as in the Go client.
-    pub fn first_renewal_timeout(&self) -> Duration {
+    pub(crate) fn first_renewal_timeout(&self) -> Duration {
         let unlimited = self.access.dial_timeout == Duration::MAX;
         if unlimited { FIRST_RENEWAL_TIMEOUT } else { self.access.dial_timeout + Duration::from_secs(1) }
     }
 
     /// The member that receives the next request.
-    pub fn remote(&self) -> Arc<Remote> {
+    pub(crate) fn remote(&self) -> Arc<Remote> {
         self.dialer.pool.current().0
     }
 
     /// Returns the latest connection failure, if any.
-    pub fn last_error(&self) -> Option<String> {
+    pub(crate) fn last_error(&self) -> Option<String> {
         self.dialer.last_error.lock().clone()
     }
 
     /// Resolves the next time a dial finds nothing listening on an endpoint. Requests keep
     /// retrying, as in etcdctl.
-    pub fn connection_refused(&self) -> impl Future<Output = ()> {
+    pub(crate) fn connection_refused(&self) -> impl Future<Output = ()> {
         self.dialer.connection_refused.notified()
     }
 
     /// Returns the current channel and token.
-    pub fn session(&self) -> Session {
+    pub(crate) fn session(&self) -> Session {
         self.session.lock().clone()
     }
 
     /// Sends an idempotent request, retrying on successive members until one responds or the
     /// timeout expires. Matches `withRepeatablePolicy` in the Go client's `retry.go`.
-    pub async fn call_idempotent<T>(
+    pub(crate) async fn call_idempotent<T>(
         &self,
         rpc: impl AsyncFn(Session) -> Result<tonic::Response<T>, Status>,
     ) -> Result<T, Error> {
@@ -156,7 +156,7 @@ impl Client {
 
     /// Sends a request that must be applied at most once. Retries only if the request was rejected
     /// before it could be applied.
-    pub async fn call_once<T>(
+    pub(crate) async fn call_once<T>(
         &self,
         rpc: impl AsyncFn(Session) -> Result<tonic::Response<T>, Status>,
     ) -> Result<T, Error> {
@@ -166,7 +166,7 @@ impl Client {
     }
 
     /// Like [`Self::call_idempotent`], without a timeout or retry limit.
-    pub async fn call_unbounded<T>(
+    pub(crate) async fn call_unbounded<T>(
         &self,
         rpc: impl AsyncFn(Session) -> Result<tonic::Response<T>, Status>,
     ) -> Result<T, Error> {

@@ -28,7 +28,7 @@ const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\
 
 /// The TLS settings that all endpoints of a client share.
 #[derive(Clone, Default)]
-pub struct TlsOptions {
+pub(crate) struct TlsOptions {
     /// The client's certificate, and the CAs that it trusts.
     pub files: ClientTls,
     /// True to use TLS for an endpoint without a scheme, even if `files` is empty.
@@ -49,7 +49,7 @@ impl TlsOptions {
 
 /// A member's client address and the TLS settings for dialing it.
 #[derive(Clone)]
-pub struct Remote {
+pub(crate) struct Remote {
     /// The endpoint as the user typed it.
     pub endpoint: String,
     /// The address to dial.
@@ -62,7 +62,7 @@ pub struct Remote {
 impl Remote {
     /// Parses `endpoint`, whose scheme determines whether TLS is used. With no scheme or `unix:`,
     /// the options determine it.
-    pub fn new(options: &TlsOptions, endpoint: &str) -> Result<Self, String> {
+    pub(crate) fn new(options: &TlsOptions, endpoint: &str) -> Result<Self, String> {
         let Target { url, tls } = Target::parse(endpoint)?;
         let dialer = || Dialer::for_client(&options.files, &options.protocol, "--").map_err(|error| error.to_string());
         let dialer = tls.unwrap_or_else(|| options.implies_tls()).then(dialer).transpose()?;
@@ -70,7 +70,7 @@ impl Remote {
     }
 
     /// Returns true if connections use TLS.
-    pub fn is_tls(&self) -> bool {
+    pub(crate) fn is_tls(&self) -> bool {
         self.dialer.is_some()
     }
 
@@ -81,19 +81,19 @@ impl Remote {
     }
 
     /// Returns the scheme and authority as the origin of a tonic channel.
-    pub fn origin(&self) -> Uri {
+    pub(crate) fn origin(&self) -> Uri {
         let scheme = if self.is_tls() { "https" } else { "http" };
         // A socket's file name may not be a valid host name.
         format!("{scheme}://{}", self.authority()).parse().unwrap_or_else(|_| Uri::from_static("http://member"))
     }
 
     /// Connects a channel, with the timeouts in `options`.
-    pub async fn connect(&self, options: &Endpoint) -> Result<Channel, Error> {
+    pub(crate) async fn connect(&self, options: &Endpoint) -> Result<Channel, Error> {
         options.clone().origin(self.origin()).connect_with_connector(self.connector()).await
     }
 
     /// Returns a channel that connects on first use.
-    pub fn connect_lazily(&self, options: &Endpoint) -> Channel {
+    pub(crate) fn connect_lazily(&self, options: &Endpoint) -> Channel {
         options.clone().origin(self.origin()).connect_with_connector_lazy(self.connector())
     }
 
@@ -114,21 +114,21 @@ impl Remote {
     }
 
     /// Opens a connection and performs the TLS handshake, if any.
-    pub async fn dial(&self) -> io::Result<Box<dyn Io>> {
+    pub(crate) async fn dial(&self) -> io::Result<Box<dyn Io>> {
         let stream = transport::connect(&self.url).await?;
         let Some(dialer) = &self.dialer else { return Ok(stream) };
         Ok(Box::new(dialer.connect(self.server_name(), stream).await.map_err(io::Error::other)?))
     }
 
     /// Starts HTTP/2 on a connection of its own, and waits for the first byte of the response.
-    pub async fn probe(&self) -> io::Result<()> {
+    pub(crate) async fn probe(&self) -> io::Result<()> {
         let mut stream = self.dial().await?;
         stream.write_all(HTTP2_PREFACE).await?;
         stream.read_u8().await.map(drop)
     }
 
     /// Fetches `path` over a new connection.
-    pub async fn http_get(&self, path: &str) -> Result<Response<Bytes>, StdError> {
+    pub(crate) async fn http_get(&self, path: &str) -> Result<Response<Bytes>, StdError> {
         self.http_get_over(self.dial().await?, path, request::Builder::new()).await
     }
 
@@ -136,7 +136,7 @@ impl Remote {
     ///
     /// Uses HTTP/2 over TLS, where ALPN has negotiated it. Otherwise uses HTTP/1.1, because members
     /// serve only gRPC over plaintext HTTP/2.
-    pub async fn http_get_over(
+    pub(crate) async fn http_get_over(
         &self,
         stream: Box<dyn Io>,
         path: &str,
@@ -163,7 +163,7 @@ impl Remote {
     }
 
     /// Returns the name that the member's certificate must match.
-    pub fn server_name(&self) -> &str {
+    pub(crate) fn server_name(&self) -> &str {
         match self.url.port() {
             _ if !self.domain.is_empty() => &self.domain,
             Some(_) => self.url.host(),

@@ -9,7 +9,7 @@ use super::session::root_cause;
 
 /// A failed request.
 #[derive(Clone, Debug)]
-pub enum Error {
+pub(crate) enum Error {
     /// The request timed out.
     Deadline,
     /// The server or the transport returned an error status.
@@ -50,12 +50,12 @@ impl From<Status> for Error {
 
 impl Error {
     /// Returns true if this is a status with exactly this message.
-    pub fn has_message(&self, message: &str) -> bool {
+    pub(crate) fn has_message(&self, message: &str) -> bool {
         matches!(self, Self::Refused(status) if status.message() == message)
     }
 
     /// Returns true if the request may succeed later or on another member.
-    pub fn is_transient(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         matches!(self, Self::Refused(status) if is_unavailable(status))
     }
 }

@@ -2,15 +2,15 @@
 //! these clients from a command line.
 
 mod cluster;
-pub mod dial;
+pub(crate) mod dial;
 mod error;
-pub mod pool;
+pub(crate) mod pool;
 mod pool_dialer;
 mod requests;
-pub mod resumable_watch;
-pub mod retry;
-pub mod same_cluster;
-pub mod session;
+pub(crate) mod resumable_watch;
+pub(crate) mod retry;
+pub(crate) mod same_cluster;
+pub(crate) mod session;
 
-pub use cluster::Client;
-pub use error::Error;
+pub(crate) use cluster::Client;
+pub(crate) use error::Error;

@@ -22,7 +22,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const ROUND_DELAY: Duration = Duration::from_millis(50);
 
 /// The endpoints of a client, and the failures to reach them.
-pub struct PoolDialer {
+pub(crate) struct PoolDialer {
     /// Its current endpoint is the one last connected to, or the next one to dial.
     pub pool: Pool<Remote>,
     /// The latest connection failure, reported to callers that time out.
@@ -37,12 +37,12 @@ impl Candidate for Remote {}
 
 impl PoolDialer {
     /// Creates a dialer that gives each attempt `time_limit`.
-    pub fn new(remotes: Vec<Remote>, time_limit: Duration) -> Self {
+    pub(crate) fn new(remotes: Vec<Remote>, time_limit: Duration) -> Self {
         Self { pool: Pool::new(remotes), last_error: Mutex::new(None), connection_refused: Notify::new(), time_limit }
     }
 
     /// Returns a channel with the settings of `transport`, which dials on first use.
-    pub fn channel(self: &Arc<Self>, transport: &Endpoint) -> Channel {
+    pub(crate) fn channel(self: &Arc<Self>, transport: &Endpoint) -> Channel {
         // The authority stays the same even if the dialer reaches another endpoint. Only proxies care
         // about it, and a proxy is usually the sole endpoint.
         let builder = transport.clone().origin(self.pool.current().0.origin());
@@ -55,7 +55,7 @@ impl PoolDialer {
 
     /// Connects to the first endpoint that responds. Retries indefinitely, so the caller must
     /// enforce a deadline.
-    pub async fn dial(&self) -> Box<dyn Io> {
+    pub(crate) async fn dial(&self) -> Box<dyn Io> {
         // If all endpoints are slow, the second round takes any of them.
         let mut skips_silent = self.pool.endpoints().len() > 1;
         loop {

@@ -16,7 +16,7 @@ use super::{Client, Error};
 const REQUESTS_MAX: usize = 8;
 
 /// A resumable watch on one key range.
-pub struct ResumableWatch {
+pub(crate) struct ResumableWatch {
     /// The request that opens each stream. Its start revision advances with each response.
     create: WatchCreateRequest,
     stream: Option<Stream>,
@@ -29,13 +29,13 @@ struct Stream {
 
 impl ResumableWatch {
     /// Creates the watch. The first call to [`Self::next`] opens the stream.
-    pub fn new(create: WatchCreateRequest) -> Self {
+    pub(crate) fn new(create: WatchCreateRequest) -> Self {
         Self { create, stream: None }
     }
 
     /// Returns the next response, skipping creation acknowledgments. A canceled response is the
     /// last one. This method is cancel safe.
-    pub async fn next(&mut self, client: &Client) -> Result<WatchResponse, Error> {
+    pub(crate) async fn next(&mut self, client: &Client) -> Result<WatchResponse, Error> {
         loop {
             let Some(stream) = &mut self.stream else {
                 match Stream::open(client, self.create.clone()).await {
@@ -77,7 +77,7 @@ impl ResumableWatch {
 
     /// Requests a progress notification. The request is dropped if the queue is full, because a
     /// notification is then already pending.
-    pub fn request_progress(&self) {
+    pub(crate) fn request_progress(&self) {
         if let Some(Stream { requests, .. }) = &self.stream {
             drop(requests.try_send(request(RequestUnion::ProgressRequest(WatchProgressRequest {}))));
         }

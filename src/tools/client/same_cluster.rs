@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use kelson_base::proto::etcdserverpb::{Member, StatusResponse};
 
 /// A connection to a member that [`is_same_cluster`] can question.
-pub trait Witness {
+pub(crate) trait Witness {
     /// The error of a failed request.
     type Error;
 
@@ -20,7 +20,7 @@ pub trait Witness {
 ///
 /// A restored copy can have its source's IDs, and two hosts can both advertise `localhost`. The
 /// Raft position of `other` must therefore also lie between two readings of that of `one`.
-pub async fn is_same_cluster<W: Witness>(one: &W, other: &W) -> Result<bool, W::Error> {
+pub(crate) async fn is_same_cluster<W: Witness>(one: &W, other: &W) -> Result<bool, W::Error> {
     let before = position(&one.current_status().await?);
     let between = position(&other.current_status().await?);
     let after = position(&one.current_status().await?);

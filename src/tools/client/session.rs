@@ -17,14 +17,14 @@ use tonic::{Request, Response, Status};
 use super::dial::TlsOptions;
 
 /// gRPC metadata that makes `grpc-proxy` forward a MemberList request instead of listing itself.
-pub const REAL_MEMBERS: &str = "kelson-real-members";
+pub(crate) const REAL_MEMBERS: &str = "kelson-real-members";
 
 /// The error from Authenticate when auth is disabled. The client then needs no token.
 const AUTH_DISABLED: &str = "authentication is not enabled";
 
 /// The TLS settings, timeouts and credentials that all endpoints of a command share.
 #[derive(Clone)]
-pub struct ConnectOptions {
+pub(crate) struct ConnectOptions {
     /// The TLS settings.
     pub tls: TlsOptions,
     /// The HTTP/2 keepalive and frame settings.
@@ -37,7 +37,7 @@ pub struct ConnectOptions {
 
 /// A connection to a member, with its auth token.
 #[derive(Clone)]
-pub struct Session {
+pub(crate) struct Session {
     /// The gRPC channel.
     pub channel: Channel,
     /// The token to send with each request, if any.
@@ -46,7 +46,7 @@ pub struct Session {
 
 impl Session {
     /// Wraps a message in a request that carries the auth token.
-    pub fn request<T>(&self, message: T) -> Request<T> {
+    pub(crate) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if let Some(token) = &self.token {
             request.metadata_mut().insert("token", token.clone());
@@ -55,46 +55,46 @@ impl Session {
     }
 
     /// Lists the members without a quorum, even through a `grpc-proxy`, which would list itself.
-    pub async fn real_members(&self) -> Result<Response<MemberListResponse>, Status> {
+    pub(crate) async fn real_members(&self) -> Result<Response<MemberListResponse>, Status> {
         let mut request = self.request(MemberListRequest { linearizable: false });
         request.metadata_mut().insert(REAL_MEMBERS, MetadataValue::from_static("true"));
         self.cluster().member_list(request).await
     }
 
     /// Returns a KV client with no response size limit.
-    pub fn kv(&self) -> KvClient<Channel> {
+    pub(crate) fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
     }
 
     /// Returns a Watch client with no response size limit.
-    pub fn watch(&self) -> WatchClient<Channel> {
+    pub(crate) fn watch(&self) -> WatchClient<Channel> {
         WatchClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
     }
 
     /// Returns a Lease client with no response size limit.
-    pub fn lease(&self) -> LeaseClient<Channel> {
+    pub(crate) fn lease(&self) -> LeaseClient<Channel> {
         LeaseClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
     }
 
     /// Returns a Cluster client.
-    pub fn cluster(&self) -> ClusterClient<Channel> {
+    pub(crate) fn cluster(&self) -> ClusterClient<Channel> {
         ClusterClient::new(self.channel.clone())
     }
 
     /// Returns a Maintenance client.
-    pub fn maintenance(&self) -> MaintenanceClient<Channel> {
+    pub(crate) fn maintenance(&self) -> MaintenanceClient<Channel> {
         MaintenanceClient::new(self.channel.clone())
     }
 
     /// Returns an Auth client with no response size limit.
-    pub fn auth(&self) -> AuthClient<Channel> {
+    pub(crate) fn auth(&self) -> AuthClient<Channel> {
         AuthClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
     }
 }
 
 /// The credentials of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Identity {
+pub(crate) enum Identity {
     /// No password or token.
     Anonymous,
     /// Password authentication.
@@ -111,7 +111,7 @@ pub enum Identity {
 impl Identity {
     /// Returns the token for later requests, logging in if necessary. Returns `None` for an
     /// anonymous client, or if the login finds auth disabled.
-    pub async fn token(&self, channel: &Channel) -> Result<Option<String>, Status> {
+    pub(crate) async fn token(&self, channel: &Channel) -> Result<Option<String>, Status> {
         match self {
             Self::Anonymous => Ok(None),
             Self::Token(token) => Ok(Some(token.clone())),
@@ -129,7 +129,7 @@ impl Identity {
 
 /// Returns the message of the innermost error, usually from the OS. The transport errors that wrap
 /// it add no information.
-pub fn root_cause(error: &dyn Error) -> String {
+pub(crate) fn root_cause(error: &dyn Error) -> String {
     let mut error = error;
     while let Some(source) = error.source() {
         error = source;

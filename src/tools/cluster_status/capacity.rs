@@ -13,7 +13,7 @@ use crate::terminal;
 const COLUMNS: [&str; 5] = ["member", "id", "uptime", "quota used", "disk free"];
 
 /// Renders a table and a summary in `width` columns, or nothing if the members are unknown.
-pub fn render(cluster: &Cluster, width: usize) -> String {
+pub(crate) fn render(cluster: &Cluster, width: usize) -> String {
     if cluster.id == 0 {
         return String::new();
     }
@@ -23,7 +23,7 @@ pub fn render(cluster: &Cluster, width: usize) -> String {
     format!("\n{}{summary}", compact_table(&COLUMNS, &rows, width))
 }
 
-pub fn describe_tolerance(failures: usize) -> String {
+pub(crate) fn describe_tolerance(failures: usize) -> String {
     format!("tolerates {}", plural(failures, "more failure"))
 }
 

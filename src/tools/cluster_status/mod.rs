@@ -2,7 +2,7 @@
 //! The members of each cluster are discovered from a few seed endpoints.
 
 mod capacity;
-pub mod view;
+pub(crate) mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,7 +28,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Fails if no member returned its status. The exit code distinguishes rejected credentials from
 /// unreachable members.
-pub fn require_status(clusters: &[Cluster]) -> Result<(), ExitError> {
+pub(crate) fn require_status(clusters: &[Cluster]) -> Result<(), ExitError> {
     let members = || clusters.iter().flat_map(|cluster| &cluster.members);
     if members().any(|entry| entry.sample.is_ok()) {
         return Ok(());
@@ -37,7 +37,7 @@ pub fn require_status(clusters: &[Cluster]) -> Result<(), ExitError> {
 }
 
 /// Discovers members and polls them.
-pub struct Poller {
+pub(crate) struct Poller {
     settings: Settings,
     timeout: Duration,
     clock: Clock,
@@ -53,7 +53,7 @@ struct PollTarget {
 impl Poller {
     /// Creates a poller for the endpoints in the positional arguments and flags. `timeout` limits
     /// each request.
-    pub async fn new(matches: &Matches, timeout: Duration) -> Result<Self, ExitError> {
+    pub(crate) async fn new(matches: &Matches, timeout: Duration) -> Result<Self, ExitError> {
         let mut settings = Settings { is_quiet: true, ..Settings::new(matches).await? };
         let addresses: Vec<_> = matches.args.iter().map(|word| String::from_utf8_lossy(word)).collect();
         if !addresses.is_empty() {
@@ -80,12 +80,12 @@ impl Poller {
     }
 
     /// Returns the client for a polled endpoint.
-    pub fn client(&self, endpoint: &str) -> Option<&Client> {
+    pub(crate) fn client(&self, endpoint: &str) -> Option<&Client> {
         self.clients.get(endpoint).map(|target| &*target.client)
     }
 
     /// Polls all known endpoints, and then any further members found in the member lists.
-    pub async fn poll(&mut self) -> Vec<Cluster> {
+    pub(crate) async fn poll(&mut self) -> Vec<Cluster> {
         let mut responses = self.poll_endpoints(&BTreeSet::new()).await;
         let lists = self.fetch_member_lists(&responses).await;
         let responding_ids: BTreeSet<_> = responses.values().flatten().map(Sample::member_id).collect();

@@ -35,7 +35,7 @@ const PREFIX_COLUMNS: [&str; 5] = ["prefix", "keys", "size", "writes/s", "watche
 const BORDERED_WIDTH_MIN: usize = 120;
 
 /// Renders all clusters in `width` columns. Rates are computed against the `previous` poll.
-pub fn render_frame(current: &[Cluster], previous: &[Cluster], width: usize) -> String {
+pub(crate) fn render_frame(current: &[Cluster], previous: &[Cluster], width: usize) -> String {
     let section = |cluster: &Cluster| {
         let prefixes = render_prefixes(cluster, previous, width);
         let prefixes = if prefixes.is_empty() { prefixes } else { format!("\n{prefixes}") };
@@ -46,7 +46,7 @@ pub fn render_frame(current: &[Cluster], previous: &[Cluster], width: usize) -> 
 }
 
 /// Renders a cluster's summary line and member table in `width` columns.
-pub fn render_cluster(cluster: &Cluster, previous: &[Cluster], width: usize) -> String {
+pub(crate) fn render_cluster(cluster: &Cluster, previous: &[Cluster], width: usize) -> String {
     let name = |id: u64| {
         let observed = cluster.members.iter().find(|observed| observed.member.id == id);
         observed.map_or_else(|| format!("{id:x}"), MemberStatus::name)

@@ -19,7 +19,7 @@ use crate::common::{WRITE_OUT, is_json, json_line, report_config_error};
 use crate::console::{print, print_before_failure};
 
 /// The `check-config` command.
-pub const COMMAND: Command = Command {
+pub(crate) const COMMAND: Command = Command {
     name: "check-config",
     long: "Validates a member's configuration without starting it. Writes nothing to disk. Fails where a
 start would, and on unsafe values about which a start only warns.
@@ -31,7 +31,7 @@ Accepts the server's flags, environment variables and --config-file; see kelson 
 };
 
 /// Runs the command.
-pub fn run(args: Vec<OsString>) -> ExitCode {
+pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     let path = [&native::ROOT, &COMMAND];
     let (own, args) = split_own_flags(args);
     let output = native::parse(&path, own)

@@ -24,7 +24,7 @@ use crate::printable::{MESSAGE_CHARS_MAX, printable};
 use crate::terminal;
 
 /// The definition of the `explain` command.
-pub const EXPLAIN: Command = Command {
+pub(crate) const EXPLAIN: Command = Command {
     name: "explain",
     usage: "[address ...]",
     short: "Diagnoses cluster problems and suggests fixes",

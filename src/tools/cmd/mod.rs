@@ -1,16 +1,16 @@
 //! kelson's own subcommands, one module each.
 
-pub mod backup;
-pub mod check_config;
-pub mod dev;
-pub mod explain;
-pub mod grpc_proxy;
-pub mod inspect;
-pub mod migrate;
-pub mod recover;
-pub mod reference;
-pub mod revisions;
-pub mod server;
-pub mod tcp_proxy;
-pub mod top;
-pub mod verify;
+pub(crate) mod backup;
+pub(crate) mod check_config;
+pub(crate) mod dev;
+pub(crate) mod explain;
+pub(crate) mod grpc_proxy;
+pub(crate) mod inspect;
+pub(crate) mod migrate;
+pub(crate) mod recover;
+pub(crate) mod reference;
+pub(crate) mod revisions;
+pub(crate) mod server;
+pub(crate) mod tcp_proxy;
+pub(crate) mod top;
+pub(crate) mod verify;

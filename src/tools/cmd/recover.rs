@@ -8,7 +8,7 @@ use crate::args::{Command, CommandError, Flag, Matches, option};
 use crate::common::{KEY_FILE, KMS, describe_bump, member_config, plural};
 
 /// The `recover` command.
-pub const COMMAND: Command = Command {
+pub(crate) const COMMAND: Command = Command {
     name: "recover",
     usage: "DIRECTORY --data-dir NEW_DIRECTORY",
     long: "Creates a new data directory from the readable part of a corrupt one, and reports what was lost.

@@ -13,7 +13,7 @@ use crate::process::startup::{block_on, init_log, log_removal};
 use crate::process::{memory_tuning, restart, signals, sled_workaround};
 
 /// Runs `kelson [server] [flags]`.
-pub fn run(args: Vec<OsString>, help: fn() -> String) -> ExitCode {
+pub(crate) fn run(args: Vec<OsString>, help: fn() -> String) -> ExitCode {
     if let Err(error) = restart::retain_startup_files() {
         return print_error(&format!("cannot read the configuration from before the restart: {error}"));
     }

@@ -23,7 +23,7 @@ use crate::args::{Command, Flag, Matches, option, switch};
 use crate::process::{notify, startup};
 
 /// The `gateway` command.
-pub const COMMAND: Command = Command {
+pub(crate) const COMMAND: Command = Command {
     name: "gateway",
     usage: "start --endpoints LIST [--listen-addr ADDRESS]",
     long: "Forwards TCP connections to the members of a cluster, round-robin.
@@ -35,7 +35,7 @@ If the binary is invoked as etcd, `etcd gateway start` is the same command.",
 };
 
 /// The flags of `etcd gateway start`.
-pub const FLAGS: &[Flag] = &[
+pub(crate) const FLAGS: &[Flag] = &[
     option("endpoints", "LIST", "Comma-separated client addresses of the members. Default: 127.0.0.1:2379"),
     option("listen-addr", "ADDRESS", "Address to listen on. Default: 127.0.0.1:23790"),
     option("retry-delay", "TIME", "Delay before retrying a failed endpoint. Default: 1m0s"),
@@ -108,7 +108,7 @@ fn address(Srv { target, port, .. }: &Srv) -> String {
 }
 
 /// Runs the proxy until it receives a shutdown signal.
-pub fn run(matches: &Matches) -> Result<ExitCode, String> {
+pub(crate) fn run(matches: &Matches) -> Result<ExitCode, String> {
     if matches.value("trusted-ca-file").is_some() {
         let advice = "set it on the members, or use grpc-proxy";
         return Err(format!("--trusted-ca-file is not supported, because the gateway verifies nothing: {advice}"));

@@ -15,7 +15,7 @@ use crate::common::json_line;
 use crate::terminal::{self, Screen};
 
 /// The `top` command.
-pub const TOP: Command = Command {
+pub(crate) const TOP: Command = Command {
     name: "top",
     usage: "[address ...]",
     short: "Shows members, load, latencies and busy keys of one or more clusters, live",

@@ -19,7 +19,7 @@ use crate::connect::flags;
 use crate::connect::source::Source;
 
 /// The `verify` command.
-pub const COMMAND: Command = Command {
+pub(crate) const COMMAND: Command = Command {
     name: "verify",
     usage: "DIRECTORY [--wal-dir DIR]\n--endpoints URL,URL,…",
     long: "Verifies all checksums in the data directory of a stopped member, or compares the hashes of running

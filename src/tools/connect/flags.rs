@@ -14,7 +14,7 @@ use crate::client::dial::TlsOptions;
 use crate::client::session::{ConnectOptions, Identity};
 
 /// The connection flags. `--endpoints` must stay first.
-pub const FLAGS: &[Flag] = &[
+pub(crate) const FLAGS: &[Flag] = &[
     option("endpoints", "URL", "Client URL of one member. Default: 127.0.0.1:2379"),
     option("cacert", "FILE", "CA certificates (PEM) for verifying the member. Default: the system's CAs"),
     option("cert", "FILE", "Client certificate (PEM) to present to the member."),
@@ -31,7 +31,7 @@ pub const FLAGS: &[Flag] = &[
 ];
 
 /// The connection flags of a command that has its own flag for the endpoints.
-pub const FLAGS_WITHOUT_ENDPOINTS: &[Flag] = FLAGS.split_at(1).1;
+pub(crate) const FLAGS_WITHOUT_ENDPOINTS: &[Flag] = FLAGS.split_at(1).1;
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Servers disconnect clients that ping too often, so grpc-go also enforces this minimum.
@@ -49,7 +49,7 @@ pub(super) fn duration(matches: &Matches, name: &str) -> Result<Option<Duration>
 }
 
 /// Reads the connection flags. Calls `read_password` if a user is given without a password.
-pub fn connect_options(
+pub(crate) fn connect_options(
     matches: &Matches,
     read_password: impl FnOnce() -> io::Result<String>,
 ) -> Result<ConnectOptions, String> {
@@ -100,7 +100,7 @@ fn identity(matches: &Matches, read_password: impl FnOnce() -> io::Result<String
 }
 
 /// Writes `prompt` to `out` and reads a line from stdin, with terminal echo disabled.
-pub fn prompt_for_password(mut out: impl Write, prompt: &str) -> io::Result<String> {
+pub(crate) fn prompt_for_password(mut out: impl Write, prompt: &str) -> io::Result<String> {
     let input = io::stdin();
     write!(out, "{prompt}")?;
     out.flush()?;

@@ -1,5 +1,5 @@
 //! Turns a command line into connections to running members.
 
-pub mod flags;
-pub mod settings;
-pub mod source;
+pub(crate) mod flags;
+pub(crate) mod settings;
+pub(crate) mod source;

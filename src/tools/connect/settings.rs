@@ -15,7 +15,7 @@ use crate::client::session::ConnectOptions;
 use crate::client::{Client, Error};
 
 /// Global flags, inherited by every command.
-pub const FLAGS: &[Flag] = &[
+pub(crate) const FLAGS: &[Flag] = &[
     list("endpoints", "127.0.0.1:2379", "gRPC endpoints").hidden(),
     switch("debug", "enable client-side debug logging").hidden(),
     text("write-out", "simple", "set the output format (fields, json, protobuf, simple, table)").short('w').hidden(),
@@ -60,7 +60,7 @@ pub const FLAGS: &[Flag] = &[
 ];
 
 /// The parent of the commands that inherit the connection flags of `kelson ctl`.
-pub const CLIENT_ROOT: Command = Command {
+pub(crate) const CLIENT_ROOT: Command = Command {
     footer: "\nEndpoints, TLS and credentials use the flags and ETCDCTL_ variables of kelson ctl; see\n\
              kelson ctl options.\n",
     persistent_flags: FLAGS,
@@ -76,7 +76,7 @@ const REQUEST_BYTES_MAX: usize = 2 << 20;
 
 /// A value of `--write-out`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Format {
+pub(crate) enum Format {
     /// Human-readable text.
     Simple,
     /// One name and value per line.
@@ -109,7 +109,7 @@ impl From<Error> for ExitError {
 }
 
 /// Connection and output settings, resolved from flags and the environment.
-pub struct Settings {
+pub(crate) struct Settings {
     /// The parsed flags, merged with the environment.
     pub matches: Matches,
     /// The output format.
@@ -124,7 +124,7 @@ pub struct Settings {
 
 impl Settings {
     /// Resolves the settings from the flags and the `ETCDCTL_*` variables.
-    pub async fn new(matches: &Matches) -> Result<Self, ExitError> {
+    pub(crate) async fn new(matches: &Matches) -> Result<Self, ExitError> {
         let mut matches = matches.clone();
         let unknown = matches.read_environment(ENV_PREFIX, std::env::vars_os()).map_err(|variable| {
             ExitError::error(format!("conflicting environment variable {variable}: unset it or omit the flag"))
@@ -143,19 +143,27 @@ impl Settings {
     }
 
     /// Creates a client for `endpoints` and logs in.
-    pub async fn client(&self, endpoints: &[String]) -> Result<Client, ExitError> {
+    pub(crate) async fn client(&self, endpoints: &[String]) -> Result<Client, ExitError> {
         self.client_with(endpoints, &self.access).await
     }
 
     /// Like [`Self::client`], for a cluster that has other TLS settings and credentials.
-    pub async fn client_with(&self, endpoints: &[String], access: &Arc<ConnectOptions>) -> Result<Client, ExitError> {
+    pub(crate) async fn client_with(
+        &self,
+        endpoints: &[String],
+        access: &Arc<ConnectOptions>,
+    ) -> Result<Client, ExitError> {
         let client = self.unconnected_client(endpoints, access)?;
         client.log_in(access.dial_timeout).await.map_err(|error| ExitError::new(exit::CONNECTION, error))?;
         Ok(client)
     }
 
     /// Like [`Self::client_with`], but does not connect or log in.
-    pub fn unconnected_client(&self, endpoints: &[String], access: &Arc<ConnectOptions>) -> Result<Client, ExitError> {
+    pub(crate) fn unconnected_client(
+        &self,
+        endpoints: &[String],
+        access: &Arc<ConnectOptions>,
+    ) -> Result<Client, ExitError> {
         let timeout = self.matches.duration("command-timeout");
         let mut client = Client::new(&valid_endpoints(endpoints)?, access.clone(), timeout).map_err(ExitError::args)?;
         let limit = |name, default| match usize::try_from(self.matches.int(name)) {
@@ -171,7 +179,7 @@ impl Settings {
 
     /// Returns the endpoints for a per-member command: the configured ones, or those of all members
     /// with `--cluster`.
-    pub async fn target_endpoints(&self) -> Result<Vec<String>, ExitError> {
+    pub(crate) async fn target_endpoints(&self) -> Result<Vec<String>, ExitError> {
         if !self.matches.is_on("cluster") {
             return Ok(self.endpoints.clone());
         }
@@ -214,7 +222,7 @@ fn options_from_flags(matches: &Matches) -> Result<ConnectOptions, ExitError> {
 
 /// Builds the connection options from flag values, named as in [`flags::FLAGS`]. Shows `prompt`
 /// if a password is needed.
-pub fn connect_options(
+pub(crate) fn connect_options(
     values: impl IntoIterator<Item = (&'static str, String)>,
     prompt: &str,
 ) -> Result<ConnectOptions, ExitError> {

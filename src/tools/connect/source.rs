@@ -24,7 +24,7 @@ use crate::progress::Progress;
 
 /// A member to read from, with its connection settings.
 #[derive(Clone)]
-pub struct Source {
+pub(crate) struct Source {
     /// The endpoint as the user typed it.
     pub endpoint: String,
     remote: Remote,
@@ -40,7 +40,7 @@ pub struct Source {
 
 impl Source {
     /// Creates a source for a single endpoint, configured by the flags.
-    pub fn new(matches: &Matches, endpoint: &str) -> Result<Self, String> {
+    pub(crate) fn new(matches: &Matches, endpoint: &str) -> Result<Self, String> {
         if endpoint::split(endpoint).len() > 1 {
             return Err(format!(
                 "a snapshot must be requested from a single member; specify one of the endpoints {endpoint}"
@@ -50,12 +50,12 @@ impl Source {
     }
 
     /// Creates a source for each item of a comma-separated list. Fails if the list is empty.
-    pub fn for_endpoints(matches: &Matches, endpoints: &str) -> Result<Vec<Self>, String> {
+    pub(crate) fn for_endpoints(matches: &Matches, endpoints: &str) -> Result<Vec<Self>, String> {
         Self::connector(matches)?(endpoints)
     }
 
     /// Like [`Source::for_endpoints`], for several lists. It prompts for a password only once.
-    pub fn connector(matches: &Matches) -> Result<impl Fn(&str) -> Result<Vec<Self>, String> + use<>, String> {
+    pub(crate) fn connector(matches: &Matches) -> Result<impl Fn(&str) -> Result<Vec<Self>, String> + use<>, String> {
         let options = connect_options(matches, || prompt_for_password(io::stderr(), "Password: "))?;
         let timeout = duration(matches, "command-timeout")?;
         Ok(move |endpoints: &str| {
@@ -68,12 +68,16 @@ impl Source {
     }
 
     /// Returns the member's address and TLS settings.
-    pub fn remote(&self) -> &Remote {
+    pub(crate) fn remote(&self) -> &Remote {
         &self.remote
     }
 
     /// Creates a source from options that are already parsed.
-    pub fn with_options(options: ConnectOptions, endpoint: &str, timeout: Option<Duration>) -> Result<Self, String> {
+    pub(crate) fn with_options(
+        options: ConnectOptions,
+        endpoint: &str,
+        timeout: Option<Duration>,
+    ) -> Result<Self, String> {
         let ConnectOptions { tls, transport, dial_timeout, identity } = options;
         let (remote, transport) = (Remote::new(&tls, endpoint)?, transport.connect_timeout(dial_timeout));
         Ok(Self {
@@ -88,7 +92,7 @@ impl Source {
     }
 
     /// Returns the user name and password, if password authentication is used.
-    pub fn credentials(&self) -> Option<(&str, &str)> {
+    pub(crate) fn credentials(&self) -> Option<(&str, &str)> {
         match &self.identity {
             Identity::User { name, password } => Some((name, password)),
             Identity::Anonymous | Identity::Token(_) => None,
@@ -96,7 +100,7 @@ impl Source {
     }
 
     /// Connects to the member and authenticates.
-    pub async fn log_in(&self) -> Result<Session, String> {
+    pub(crate) async fn log_in(&self) -> Result<Session, String> {
         let endpoint = &self.endpoint;
         let channel = self.remote.connect(&self.transport).await.map_err(|error| {
             let reason = root_cause(&error);
@@ -119,7 +123,7 @@ impl Source {
 
     /// Downloads the member's snapshot to `path`, then syncs and verifies the file. Returns the
     /// storage version of the snapshot.
-    pub async fn save(&self, disk: &dyn Disk, path: &Path) -> Result<String, String> {
+    pub(crate) async fn save(&self, disk: &dyn Disk, path: &Path) -> Result<String, String> {
         let write_error = |error: io::Error| format!("cannot write {}: {error}", path.display());
         let out = disk.create_sequential(path).map_err(write_error)?;
         let mut verifier = TrailerVerifier::new();
@@ -183,7 +187,7 @@ impl Source {
     }
 
     /// Formats a failed RPC: either the member's error, or the transport error with advice.
-    pub fn describe_error(&self, status: &Status) -> String {
+    pub(crate) fn describe_error(&self, status: &Status) -> String {
         let endpoint = &self.endpoint;
         let Some(cause) = status.source() else {
             return format!("{endpoint} rejected the request: {}", status.message());

@@ -22,7 +22,7 @@ use crate::connect::settings::Settings;
 use crate::process::signals;
 
 /// The `check` command.
-pub const CHECK: Command = Command {
+pub(crate) const CHECK: Command = Command {
     name: "check",
     usage: "<subcommand>",
     short: "commands for checking properties of the etcd cluster. Use `etcdctl check --help` to see subcommands",

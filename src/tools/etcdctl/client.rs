@@ -6,13 +6,13 @@ use crate::client::Client;
 use crate::connect::settings::Settings;
 
 /// Creates the client and the printer selected by the flags.
-pub async fn open(matches: &Matches) -> Result<(Client, Printer), ExitError> {
+pub(crate) async fn open(matches: &Matches) -> Result<(Client, Printer), ExitError> {
     let settings = Settings::new(matches).await?;
     Ok((settings.client(&settings.endpoints).await?, Printer::new(&settings)))
 }
 
 /// Like [`open`], for commands whose requests have no deadline in etcdctl.
-pub async fn open_without_deadline(matches: &Matches) -> Result<(Client, Printer), ExitError> {
+pub(crate) async fn open_without_deadline(matches: &Matches) -> Result<(Client, Printer), ExitError> {
     let (mut client, printer) = open(matches).await?;
     client.ignores_timeout = true;
     Ok((client, printer))

@@ -20,7 +20,7 @@ use crate::client::{Client, Error};
 use crate::process::signals;
 
 /// The `lock` command.
-pub const LOCK: Command = Command {
+pub(crate) const LOCK: Command = Command {
     name: "lock",
     usage: "<lockname> [exec-command arg1 arg2 ...]",
     short: "Acquires a named lock",
@@ -31,7 +31,7 @@ pub const LOCK: Command = Command {
 };
 
 /// The `elect` command.
-pub const ELECT: Command = Command {
+pub(crate) const ELECT: Command = Command {
     name: "elect",
     usage: "<election-name> [proposal]",
     short: "Observes and participates in leader election",

@@ -18,7 +18,7 @@ use crate::json;
 use crate::table::table;
 
 /// The `endpoint` command.
-pub const ENDPOINT: Command = Command {
+pub(crate) const ENDPOINT: Command = Command {
     name: "endpoint",
     short: "Endpoint related commands. Use `etcdctl endpoint --help` to see subcommands",
     long: "Endpoint related commands",
@@ -54,7 +54,7 @@ pub const ENDPOINT: Command = Command {
 };
 
 /// The `--cluster` flag: targets all members instead of `--endpoints`.
-pub const CLUSTER: crate::args::Flag = switch("cluster", "use all endpoints from the cluster member list");
+pub(crate) const CLUSTER: crate::args::Flag = switch("cluster", "use all endpoints from the cluster member list");
 
 const PERMISSION_DENIED: &str = "etcdserver: permission denied";
 

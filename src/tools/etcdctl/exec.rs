@@ -33,7 +33,7 @@ const SIGNAL_NAMES: [(i32, &str); 11] = [
 ];
 
 /// Runs `argv` to completion. A failure carries Go's error text and the child's exit code.
-pub async fn run(
+pub(crate) async fn run(
     argv: &[Bytes],
     environment: impl IntoIterator<Item = (&'static str, String)>,
 ) -> Result<(), ExitError> {

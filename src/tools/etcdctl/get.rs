@@ -13,10 +13,10 @@ use crate::client::{Client, Error};
 use crate::connect::settings::Format;
 
 /// The key `\0`. As a range start it is the smallest key; as a range end it means no upper bound.
-pub const UNBOUNDED: Bytes = Bytes::from_static(b"\0");
+pub(crate) const UNBOUNDED: Bytes = Bytes::from_static(b"\0");
 
 /// The `get` command.
-pub const GET: Command = Command {
+pub(crate) const GET: Command = Command {
     name: "get",
     usage: "[options] <key> [range_end]",
     short: "Gets the key or a range of keys",
@@ -62,18 +62,18 @@ async fn get(matches: Matches) -> Result<(), ExitError> {
 }
 
 /// Prints a range response in the selected format.
-pub fn print_range(printer: &Printer, response: &RangeResponse) -> Result<(), ExitError> {
+pub(crate) fn print_range(printer: &Printer, response: &RangeResponse) -> Result<(), ExitError> {
     let fields = |text: &mut Output| range_fields(printer, text, response);
     printer.print("RangeResponse", response, |text| range_simple(printer, text, response), Some(&fields))
 }
 
 /// Appends a range response in the `simple` format.
-pub fn range_simple(printer: &Printer, text: &mut Output, response: &RangeResponse) {
+pub(crate) fn range_simple(printer: &Printer, text: &mut Output, response: &RangeResponse) {
     response.kvs.iter().for_each(|key| printer.write_kv(text, key));
 }
 
 /// Appends a range response in the `fields` format.
-pub fn range_fields(printer: &Printer, text: &mut Output, response: &RangeResponse) {
+pub(crate) fn range_fields(printer: &Printer, text: &mut Output, response: &RangeResponse) {
     printer.write_header(text, response.header.as_ref());
     response.kvs.iter().for_each(|key| printer.write_kv_fields(text, "", key));
     text.field("More", response.more);
@@ -98,7 +98,7 @@ async fn range_stream(client: &Client, request: RangeRequest) -> Result<RangeRes
 }
 
 /// Builds the request from the arguments of `get`. Also used by `txn`.
-pub fn range_request(matches: &Matches) -> Result<RangeRequest, ExitError> {
+pub(crate) fn range_request(matches: &Matches) -> Result<RangeRequest, ExitError> {
     if matches.args.is_empty() {
         let message = "get command needs one argument as key and an optional argument as range_end";
         return Err(ExitError::args(message));
@@ -155,7 +155,7 @@ fn revision_bounds(matches: &Matches, name: &str, label: &str) -> Result<[i64; 2
 }
 
 /// Returns true if `--consistency` selects a serializable read, which needs no quorum.
-pub fn is_serializable(matches: &Matches) -> Result<bool, ExitError> {
+pub(crate) fn is_serializable(matches: &Matches) -> Result<bool, ExitError> {
     match matches.text("consistency") {
         "s" => Ok(true),
         "l" => Ok(false),
@@ -167,7 +167,7 @@ pub fn is_serializable(matches: &Matches) -> Result<bool, ExitError> {
 }
 
 /// Fails if both of two mutually exclusive flags are set.
-pub fn check_exclusive(matches: &Matches, [first, second]: [&str; 2]) -> Result<(), ExitError> {
+pub(crate) fn check_exclusive(matches: &Matches, [first, second]: [&str; 2]) -> Result<(), ExitError> {
     match matches.is_on(first) && matches.is_on(second) {
         true => {
             Err(ExitError::args(format!("`--{first}` and `--{second}` cannot be set at the same time, choose one")))
@@ -178,7 +178,7 @@ pub fn check_exclusive(matches: &Matches, [first, second]: [&str; 2]) -> Result<
 
 /// Returns the key and range end selected by the arguments, `--prefix` and `--from-key`. The range
 /// end is empty for a single key.
-pub fn key_range(matches: &Matches) -> Result<(Bytes, Bytes), ExitError> {
+pub(crate) fn key_range(matches: &Matches) -> Result<(Bytes, Bytes), ExitError> {
     let (prefix, from_key) = (matches.is_on("prefix"), matches.is_on("from-key"));
     let key = matches.args[0].clone();
     match matches.args.get(1) {

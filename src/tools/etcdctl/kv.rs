@@ -18,7 +18,7 @@ use crate::args::{Command, ExitError, Matches, number, print, switch, text};
 const RANGE_DELETE_DELAY: Duration = Duration::from_secs(2);
 
 /// The `put` command.
-pub const PUT: Command = Command {
+pub(crate) const PUT: Command = Command {
     name: "put",
     usage: "[options] <key> <value> (<value> can also be given from stdin)",
     short: "Puts the given key into the store",
@@ -53,7 +53,7 @@ will store the content of the file to <key>.
 };
 
 /// The `del` command.
-pub const DEL: Command = Command {
+pub(crate) const DEL: Command = Command {
     name: "del",
     usage: "[options] <key> [range_end]",
     short: "Removes the specified key or range of keys [key, range_end)",
@@ -69,7 +69,7 @@ pub const DEL: Command = Command {
 };
 
 /// The `compaction` command.
-pub const COMPACTION: Command = Command {
+pub(crate) const COMPACTION: Command = Command {
     name: "compaction",
     usage: "[options] <revision>",
     short: "Compacts the event history in etcd",
@@ -88,20 +88,20 @@ async fn put(matches: Matches) -> Result<(), ExitError> {
 }
 
 /// Appends a put response in the `simple` format.
-pub fn put_simple(printer: &Printer, text: &mut Output, response: &PutResponse) {
+pub(crate) fn put_simple(printer: &Printer, text: &mut Output, response: &PutResponse) {
     text.line("OK");
     response.prev_kv.iter().for_each(|prev| printer.write_kv(text, prev));
 }
 
 /// Appends a put response in the `fields` format.
-pub fn put_fields(printer: &Printer, text: &mut Output, response: &PutResponse) {
+pub(crate) fn put_fields(printer: &Printer, text: &mut Output, response: &PutResponse) {
     printer.write_header(text, response.header.as_ref());
     response.prev_kv.iter().for_each(|prev| printer.write_kv_fields(text, "Prev", prev));
 }
 
 /// Builds the request from the arguments of `put`. Reads the value from `input` if the arguments
 /// omit it.
-pub fn put_request(matches: &Matches, mut input: impl Read) -> Result<PutRequest, ExitError> {
+pub(crate) fn put_request(matches: &Matches, mut input: impl Read) -> Result<PutRequest, ExitError> {
     let usage_error = || ExitError::args("put command needs 1 argument and input from stdin or 2 arguments");
     let key = matches.args.first().ok_or_else(usage_error)?.clone();
     let ignore_value = matches.is_on("ignore-value");
@@ -135,13 +135,13 @@ async fn del(matches: Matches) -> Result<(), ExitError> {
 }
 
 /// Appends a delete response in the `simple` format.
-pub fn delete_simple(printer: &Printer, text: &mut Output, response: &DeleteRangeResponse) {
+pub(crate) fn delete_simple(printer: &Printer, text: &mut Output, response: &DeleteRangeResponse) {
     text.line(response.deleted.to_string());
     response.prev_kvs.iter().for_each(|prev| printer.write_kv(text, prev));
 }
 
 /// Appends a delete response in the `fields` format.
-pub fn delete_fields(printer: &Printer, text: &mut Output, response: &DeleteRangeResponse) {
+pub(crate) fn delete_fields(printer: &Printer, text: &mut Output, response: &DeleteRangeResponse) {
     printer.write_header(text, response.header.as_ref());
     text.field("Deleted", response.deleted);
     response.prev_kvs.iter().for_each(|prev| printer.write_kv_fields(text, "Prev", prev));
@@ -149,7 +149,7 @@ pub fn delete_fields(printer: &Printer, text: &mut Output, response: &DeleteRang
 
 /// Builds the request from the arguments of `del`. Warns and pauses if a range end is given without
 /// `--range`.
-pub async fn delete_request(matches: &Matches) -> Result<DeleteRangeRequest, ExitError> {
+pub(crate) async fn delete_request(matches: &Matches) -> Result<DeleteRangeRequest, ExitError> {
     if !(1..=2).contains(&matches.args.len()) {
         return Err(ExitError::args("del command needs one argument as key and an optional argument as range_end"));
     }

@@ -22,7 +22,7 @@ use crate::connect::settings::{Format, Settings};
 use crate::json;
 
 /// The `lease` command.
-pub const LEASE: Command = Command {
+pub(crate) const LEASE: Command = Command {
     name: "lease",
     short: "Lease related commands. Use `etcdctl lease --help` to see subcommands",
     long: "Lease related commands",
@@ -186,7 +186,7 @@ async fn keep_alive(matches: Matches) -> Result<(), ExitError> {
 
 /// Renews a lease until it expires or is revoked, calling `on_renewal` each time. `initial_ttl` is
 /// the lease's assumed lifetime before the first renewal.
-pub async fn keep_alive_loop(
+pub(crate) async fn keep_alive_loop(
     client: &Client,
     id: i64,
     initial_ttl: Duration,
@@ -221,7 +221,7 @@ pub async fn keep_alive_loop(
 }
 
 /// The server's error for an expired or revoked lease.
-pub const NOT_FOUND: &str = "etcdserver: requested lease not found";
+pub(crate) const NOT_FOUND: &str = "etcdserver: requested lease not found";
 
 /// Returns the delay between renewals for a TTL in seconds.
 fn renewal_interval(ttl: i64) -> Duration {

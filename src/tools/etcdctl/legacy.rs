@@ -10,7 +10,7 @@ use crate::args::{self, Command, ExitError, Matches, resolve, switch, text};
 use crate::etcdutl;
 
 /// The `snapshot status` command.
-pub const STATUS: Command = Command {
+pub(crate) const STATUS: Command = Command {
     name: "status",
     usage: "<filename>",
     short: "Prints the hash, revision, record count and size of a snapshot file",
@@ -19,7 +19,7 @@ pub const STATUS: Command = Command {
 };
 
 /// The `migrate` command of 3.4, which converted v2 keys. It only explains why it cannot.
-pub const MIGRATE: Command = Command {
+pub(crate) const MIGRATE: Command = Command {
     name: "migrate",
     short: NO_V2_DATA,
     flags: &[text("data-dir", "", ""), text("wal-dir", "", ""), text("transformer", "", ""), switch("no-ttl", "")],
@@ -34,7 +34,7 @@ const V2_ROOT: Command = Command { name: "etcdctl", commands: &[&etcdutl::legacy
 
 /// Runs a command line under `ETCDCTL_API=2`. A v3 command runs as it does in etcdctl 3.7, with a
 /// warning, because some have the name of a v2 command but other data or output.
-pub fn run_v2(args: Vec<OsString>) -> ExitCode {
+pub(crate) fn run_v2(args: Vec<OsString>) -> ExitCode {
     if resolve::find(&V2_ROOT, args.clone()).is_ok_and(|(path, _)| path.len() > 1) {
         return args::run(&V2_ROOT, args.into_iter().map(with_two_dashes).collect());
     }

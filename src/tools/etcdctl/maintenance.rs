@@ -28,7 +28,7 @@ use crate::files::{download, plaintext};
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The `alarm` command.
-pub const ALARM: Command = Command {
+pub(crate) const ALARM: Command = Command {
     name: "alarm",
     short: "Alarm related commands. Use `etcdctl alarm --help` to see subcommands",
     long: "Alarm related commands",
@@ -54,7 +54,7 @@ pub const ALARM: Command = Command {
 };
 
 /// The `defrag` command.
-pub const DEFRAG: Command = Command {
+pub(crate) const DEFRAG: Command = Command {
     name: "defrag",
     short: "Defragments the storage of the etcd members with given endpoints",
     group: super::GROUP_MAINTENANCE,
@@ -65,7 +65,7 @@ pub const DEFRAG: Command = Command {
 };
 
 /// The `move-leader` command.
-pub const MOVE_LEADER: Command = Command {
+pub(crate) const MOVE_LEADER: Command = Command {
     name: "move-leader",
     usage: "<transferee-member-id>",
     short: "Transfers leadership to another etcd cluster member.",
@@ -75,7 +75,7 @@ pub const MOVE_LEADER: Command = Command {
 };
 
 /// The `downgrade` command.
-pub const DOWNGRADE: Command = Command {
+pub(crate) const DOWNGRADE: Command = Command {
     name: "downgrade",
     usage: "<TARGET_VERSION>",
     short: "Downgrade related commands. Use `etcdctl downgrade --help` to see subcommands",
@@ -126,7 +126,7 @@ const SNAPSHOT_EXAMPLES: &str = "  # Save snapshot to a given file
   etcdctl snapshot save /mnt/backup/etcd/backup_$(date +%Y%m%d_%H%M%S).db";
 
 /// The `snapshot` command.
-pub const SNAPSHOT: Command = Command {
+pub(crate) const SNAPSHOT: Command = Command {
     name: "snapshot",
     short: "Manages etcd node snapshots",
     example: SNAPSHOT_EXAMPLES,

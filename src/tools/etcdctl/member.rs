@@ -18,7 +18,7 @@ use crate::json;
 use crate::table::table;
 
 /// The `member` command.
-pub const MEMBER: Command = Command {
+pub(crate) const MEMBER: Command = Command {
     name: "member",
     short: "Membership related commands. Use `etcdctl member --help` to see subcommands",
     long: "Membership related commands",

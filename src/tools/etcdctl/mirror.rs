@@ -24,7 +24,7 @@ use crate::client::resumable_watch::ResumableWatch;
 use crate::connect::settings::{Settings, connect_options};
 
 /// The `make-mirror` command.
-pub const MAKE_MIRROR: Command = Command {
+pub(crate) const MAKE_MIRROR: Command = Command {
     name: "make-mirror",
     usage: "[options] <destination>",
     short: "Makes a mirror at the destination etcd cluster",

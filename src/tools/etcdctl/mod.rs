@@ -40,7 +40,7 @@ const GROUP_AUTH: &str = "Authentication commands";
 const GROUP_UTILITY: &str = "Utility commands";
 
 /// The command tree.
-pub const ROOT: Command = Command {
+pub(crate) const ROOT: Command = Command {
     name: "etcdctl",
     short: "A simple command line client for etcd3.",
     footer: "Use \"etcdctl options\" for a list of global command-line options (applies to all commands).",
@@ -149,12 +149,12 @@ PowerShell:
 "#;
 
 /// Returns true if `name` is a top-level etcdctl command.
-pub fn has_command(name: &str) -> bool {
+pub(crate) fn has_command(name: &str) -> bool {
     ROOT.commands.iter().any(|command| command.name == name)
 }
 
 /// Runs etcdctl with `args`.
-pub fn run(args: Vec<OsString>) -> ExitCode {
+pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     // Scripts for the v2 API never call `kelson ctl`.
     if is_invoked_as("etcdctl") && std::env::var_os("ETCDCTL_API").is_some_and(|api| api == "2") {
         return legacy::run_v2(args);

@@ -14,7 +14,7 @@ use crate::json;
 
 /// Prints responses according to the output flags.
 #[derive(Clone, Copy)]
-pub struct Printer {
+pub(crate) struct Printer {
     /// The selected output format.
     pub format: Format,
     /// True to print bytes and IDs in hexadecimal.
@@ -25,34 +25,34 @@ pub struct Printer {
 
 /// An output buffer. It holds bytes because keys and values need not be UTF-8.
 #[derive(Default)]
-pub struct Output(pub Vec<u8>);
+pub(crate) struct Output(pub Vec<u8>);
 
 impl Output {
     /// Appends bytes.
-    pub fn push(&mut self, text: impl AsRef<[u8]>) {
+    pub(crate) fn push(&mut self, text: impl AsRef<[u8]>) {
         self.0.extend_from_slice(text.as_ref());
     }
 
     /// Appends a line.
-    pub fn line(&mut self, text: impl AsRef<[u8]>) {
+    pub(crate) fn line(&mut self, text: impl AsRef<[u8]>) {
         self.push(text);
         self.0.push(b'\n');
     }
 
     /// Appends a name and value in [`Format::Fields`].
-    pub fn field(&mut self, name: &str, value: impl Display) {
+    pub(crate) fn field(&mut self, name: &str, value: impl Display) {
         self.line(format!("\"{name}\" : {value}"));
     }
 }
 
 impl Printer {
     /// Creates a printer for `--write-out` and `--hex`.
-    pub fn new(settings: &Settings) -> Self {
+    pub(crate) fn new(settings: &Settings) -> Self {
         Self { format: settings.format, hex: settings.matches.is_on("hex"), value_only: false }
     }
 
     /// Returns the error for a command that does not support the selected format.
-    pub fn unsupported(&self) -> ExitError {
+    pub(crate) fn unsupported(&self) -> ExitError {
         let name = match self.format {
             Format::Simple => "simple",
             Format::Fields => "fields",
@@ -65,7 +65,7 @@ impl Printer {
 
     /// Prints a response whose type in `etcdserverpb` is `name`. The callbacks render the two
     /// formats that are specific to each type.
-    pub fn print<M: Message>(
+    pub(crate) fn print<M: Message>(
         &self,
         name: &str,
         response: &M,
@@ -84,7 +84,7 @@ impl Printer {
     }
 
     /// Prints a response that only acknowledges a request. The `simple` format shows `message`.
-    pub fn print_ack<M: Message>(
+    pub(crate) fn print_ack<M: Message>(
         &self,
         name: &str,
         response: &M,
@@ -95,17 +95,17 @@ impl Printer {
     }
 
     /// Formats a member or cluster ID.
-    pub fn format_id(&self, id: u64) -> String {
+    pub(crate) fn format_id(&self, id: u64) -> String {
         if self.hex { format!("{id:x}") } else { id.to_string() }
     }
 
     /// Formats a lease ID.
-    pub fn format_lease_id(&self, id: i64) -> String {
+    pub(crate) fn format_lease_id(&self, id: i64) -> String {
         if self.hex { format!("{id:016x}") } else { id.to_string() }
     }
 
     /// Appends a response header in the `fields` format.
-    pub fn write_header(&self, text: &mut Output, header: Option<&ResponseHeader>) {
+    pub(crate) fn write_header(&self, text: &mut Output, header: Option<&ResponseHeader>) {
         let ResponseHeader { cluster_id, member_id, revision, raft_term } = header.copied().unwrap_or_default();
         text.field("ClusterID", self.format_id(cluster_id));
         text.field("MemberID", self.format_id(member_id));
@@ -116,7 +116,7 @@ impl Printer {
     }
 
     /// Appends a key-value pair in the `fields` format, with `prefix` before each field name.
-    pub fn write_kv_fields(&self, text: &mut Output, prefix: &str, key: &Record) {
+    pub(crate) fn write_kv_fields(&self, text: &mut Output, prefix: &str, key: &Record) {
         let mut field = |name: &str, value: String| text.field(&format!("{prefix}{name}"), value);
         field("Key", quote(key.key()));
         field("CreateRevision", key.create_revision().to_string());
@@ -127,7 +127,7 @@ impl Printer {
     }
 
     /// Appends a key and its value, one per line.
-    pub fn write_kv(&self, text: &mut Output, key: &Record) {
+    pub(crate) fn write_kv(&self, text: &mut Output, key: &Record) {
         let encode = |bytes: &[u8]| match self.hex {
             true => bytes.iter().flat_map(|byte| format!("\\x{byte:02x}").into_bytes()).collect(),
             false => bytes.to_vec(),

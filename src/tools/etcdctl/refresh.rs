@@ -19,7 +19,7 @@ use crate::table::{heading, highlighted_table, table};
 use crate::terminal::{self, Screen};
 
 /// The `--watch` flag. It is hidden so that the help text matches etcdctl's.
-pub const WATCH: Flag = interval("watch", "2", "redraw the table at this interval, in seconds").hidden();
+pub(crate) const WATCH: Flag = interval("watch", "2", "redraw the table at this interval, in seconds").hidden();
 
 /// Lower bound on the refresh interval. Faster updates would be unreadable.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -27,7 +27,7 @@ const INTERVAL_MIN: Duration = Duration::from_millis(100);
 const CELL_BYTES_MAX: usize = 512;
 
 /// The result of one poll.
-pub struct Report {
+pub(crate) struct Report {
     titles: &'static [&'static str],
     /// The first cell identifies a row across polls.
     rows: Vec<Vec<String>>,
@@ -37,7 +37,7 @@ pub struct Report {
 
 impl Report {
     /// Creates a report, escaping and truncating each cell.
-    pub fn new(titles: &'static [&'static str], rows: impl IntoIterator<Item = Vec<String>>) -> Self {
+    pub(crate) fn new(titles: &'static [&'static str], rows: impl IntoIterator<Item = Vec<String>>) -> Self {
         let rows = rows.into_iter().map(|row| row.iter().map(|value| printable(value)).collect()).collect();
         Self { titles, rows, errors: Vec::new() }
     }
@@ -88,7 +88,7 @@ fn printable(text: &str) -> String {
 ///
 /// On a terminal the table is redrawn in place until the user presses `q` or Ctrl-C. Otherwise
 /// tables are printed one after another. A failed poll does not stop the loop.
-pub async fn run(
+pub(crate) async fn run(
     matches: Matches,
     run_once: impl AsyncFnOnce(Matches) -> Result<(), ExitError>,
     poll: impl AsyncFn(&Settings) -> Result<Report, ExitError>,
@@ -136,7 +136,7 @@ async fn refresh_loop(
 }
 
 /// Queries all endpoints concurrently and builds one row per response.
-pub async fn query_each<T>(
+pub(crate) async fn query_each<T>(
     settings: &Settings,
     titles: &'static [&'static str],
     rpc: impl AsyncFn(&Client) -> Result<T, Error>,
@@ -159,7 +159,7 @@ pub async fn query_each<T>(
 
 /// Queries one of `endpoints`. A timeout is reported as its underlying connection error, because
 /// the client's own warnings are suppressed.
-pub async fn query<T>(
+pub(crate) async fn query<T>(
     settings: &Settings,
     endpoints: &[String],
     rpc: impl AsyncFn(&Client) -> Result<T, Error>,

@@ -4,7 +4,7 @@ use crate::args::quote::unquote;
 use crate::args::{ExitError, exit};
 
 /// Splits `line` into words and unquotes them. A quote inside a word is an ordinary character.
-pub fn split_words(line: &[u8]) -> Result<Vec<Vec<u8>>, ExitError> {
+pub(crate) fn split_words(line: &[u8]) -> Result<Vec<Vec<u8>>, ExitError> {
     let mut words = Vec::new();
     let mut rest = line;
     while let Some(&first) = rest.first() {

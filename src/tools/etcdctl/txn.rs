@@ -19,7 +19,7 @@ use crate::connect::settings::Format;
 use crate::json;
 
 /// The `txn` command.
-pub const TXN: Command = Command {
+pub(crate) const TXN: Command = Command {
     name: "txn",
     usage: "[options]",
     short: "Txn processes all the requests in one transaction",

@@ -29,7 +29,7 @@ use crate::connect::settings::Format;
 use crate::json;
 
 /// The `watch` command.
-pub const WATCH: Command = Command {
+pub(crate) const WATCH: Command = Command {
     name: "watch",
     usage: "[options] [key or prefix] [range_end] [--] [exec-command arg1 arg2 ...]",
     short: "Watches events stream on keys or prefixes",
@@ -211,7 +211,7 @@ impl Watch {
 }
 
 /// Returns the error text that the Go client gives a canceled watch.
-pub fn cancel_message(response: &WatchResponse) -> String {
+pub(crate) fn cancel_message(response: &WatchResponse) -> String {
     match response.cancel_reason.as_str() {
         _ if response.compact_revision != 0 => "etcdserver: mvcc: required revision has been compacted".to_owned(),
         "" => "etcdserver: mvcc: required revision is a future revision".to_owned(),

@@ -19,7 +19,7 @@ use crate::args::quote::quote;
 use crate::args::{Command, ExitError, Matches, print_stderr, switch, text};
 
 /// The `defrag` command.
-pub const DEFRAG: Command = Command {
+pub(crate) const DEFRAG: Command = Command {
     name: "defrag",
     short: "Defragments the storage of the etcd",
     flags: &[text("data-dir", "", "Required. Defragments a data directory not in use by etcd.").required()],
@@ -28,7 +28,7 @@ pub const DEFRAG: Command = Command {
 };
 
 /// The `migrate` command.
-pub const MIGRATE: Command = Command {
+pub(crate) const MIGRATE: Command = Command {
     name: "migrate",
     short: "Migrates schema of etcd data dir files to make them compatible with different etcd version",
     flags: &[
@@ -58,7 +58,7 @@ async fn defrag(matches: Matches) -> Result<(), ExitError> {
 }
 
 /// Defragments a stopped member. Waits up to `timeout` for its lock, or indefinitely if that is 0.
-pub async fn defrag_directory(directory: &str, timeout: Duration) -> Result<(), ExitError> {
+pub(crate) async fn defrag_directory(directory: &str, timeout: Duration) -> Result<(), ExitError> {
     let failed = |reason: String| ExitError::error(format!("Failed to defragment etcd data[{directory}] ({reason})"));
     if is_kelson_dir(directory)? {
         print_stderr(&format!(

@@ -7,7 +7,7 @@ use kelson_store::storage::etcd_snapshot::{Bucket, Error, SnapshotReader};
 
 /// Returns true if the snapshot `file` holds a record of an API server. An unreadable file holds none,
 /// because the restore reports its error. Blocks.
-pub fn has_written(file: &Path) -> bool {
+pub(crate) fn has_written(file: &Path) -> bool {
     let search = || {
         let file = SnapshotReader::open(file)?;
         let Some(mut records) = file.bucket(Bucket::Key)? else { return Ok(false) };

@@ -17,7 +17,7 @@ const BACKUP_WAL_DIR: Flag = text("backup-wal-dir", "", "The WAL directory to cr
 const WITH_V3: Flag = switch("with-v3", "Fail if the member is running, instead of copying nothing");
 
 /// The `backup` command.
-pub const BACKUP: Command = Command {
+pub(crate) const BACKUP: Command = Command {
     name: "backup",
     short: "Copies a stopped member into the data directory of a new cluster",
     flags: &[DATA_DIR, WAL_DIR, BACKUP_DIR, BACKUP_WAL_DIR, WITH_V3.default_true()],
@@ -26,10 +26,11 @@ pub const BACKUP: Command = Command {
 };
 
 /// The `backup` command of etcdctl, which succeeds on a running member unless it has `--with-v3`.
-pub const V2_BACKUP: Command = Command { flags: &[DATA_DIR, WAL_DIR, BACKUP_DIR, BACKUP_WAL_DIR, WITH_V3], ..BACKUP };
+pub(crate) const V2_BACKUP: Command =
+    Command { flags: &[DATA_DIR, WAL_DIR, BACKUP_DIR, BACKUP_WAL_DIR, WITH_V3], ..BACKUP };
 
 /// The `check` command.
-pub const CHECK: Command = Command {
+pub(crate) const CHECK: Command = Command {
     name: "check",
     short: "Checks a data directory",
     commands: &[&Command {
@@ -43,7 +44,7 @@ pub const CHECK: Command = Command {
 };
 
 /// The `snapshot save` command. It fails, as in 3.5, whereas an unknown subcommand would exit with 0.
-pub const SAVE: Command = Command {
+pub(crate) const SAVE: Command = Command {
     name: "save",
     run: Some(|_| {
         Box::pin(async { Err(ExitError::args("etcdutl cannot save a snapshot: use etcdctl snapshot save")) })

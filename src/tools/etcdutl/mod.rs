@@ -3,9 +3,9 @@
 //! It works on snapshot files and the data directories of stopped members. Output and exit codes
 //! match the original's, but `snapshot restore` creates a kelson data directory.
 
-pub mod database;
+pub(crate) mod database;
 mod kubernetes;
-pub mod legacy;
+pub(crate) mod legacy;
 
 use std::ffi::OsString;
 use std::fs;
@@ -27,7 +27,7 @@ use crate::snapshot::output::{self, Item};
 use crate::snapshot::{hashkv, restore, status};
 
 /// The command tree.
-pub const ROOT: Command = Command {
+pub(crate) const ROOT: Command = Command {
     name: "etcdutl",
     short: "An administrative command line tool for etcd3.",
     persistent_flags: FLAGS,
@@ -96,7 +96,7 @@ const SNAPSHOT: Command = Command {
 };
 
 /// The `snapshot restore` command, which etcdctl also had before 3.6.
-pub const RESTORE: Command = Command {
+pub(crate) const RESTORE: Command = Command {
     name: "restore",
     usage: "<filename> --data-dir {output dir} [options]",
     short: "Restores an etcd member snapshot to an etcd directory",
@@ -134,7 +134,7 @@ pub const RESTORE: Command = Command {
 };
 
 /// Runs etcdutl with `args`.
-pub fn run(args: Vec<OsString>) -> ExitCode {
+pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     args::run(&ROOT, args)
 }
 
@@ -143,7 +143,7 @@ async fn snapshot_status(matches: Matches) -> Result<(), ExitError> {
 }
 
 /// Verifies the snapshot that the only argument names, and returns its status.
-pub fn status_items(matches: &Matches) -> Result<[Item; 5], ExitError> {
+pub(crate) fn status_items(matches: &Matches) -> Result<[Item; 5], ExitError> {
     let [file] = &matches.args[..] else {
         return Err(ExitError::args("snapshot status requires exactly one argument"));
     };
@@ -187,7 +187,7 @@ fn check_format(matches: &Matches) -> Result<(), ExitError> {
 }
 
 /// Prints `items` in the format of `--write-out`.
-pub fn print_items(matches: &Matches, items: &[Item]) -> Result<(), ExitError> {
+pub(crate) fn print_items(matches: &Matches, items: &[Item]) -> Result<(), ExitError> {
     match matches.text("write-out") {
         "protobuf" => Err(ExitError::new(exit::FEATURE, "protobuf not supported as output format")),
         format => print(output::render(format, items).map_err(ExitError::error)?),

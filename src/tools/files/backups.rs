@@ -15,14 +15,14 @@ use crate::args::print_stderr;
 use crate::progress::Progress;
 
 /// Opens the backups at `from`. Blocks.
-pub fn open_location(from: &str, encryption: &Encryption) -> Result<(Arc<dyn BackupStore>, Catalog), String> {
+pub(crate) fn open_location(from: &str, encryption: &Encryption) -> Result<(Arc<dyn BackupStore>, Catalog), String> {
     let erase_progress = if io::stderr().is_terminal() { "\r\x1b[K" } else { "" };
     let on_retry = move |notice: &str| print_stderr(&format!("{erase_progress}warning: {notice}"));
     backup::open_with(from, encryption, Box::new(on_retry))
 }
 
 /// Rebuilds the state that `--from` and `--at` name. Blocks.
-pub fn replay(
+pub(crate) fn replay(
     from: &str,
     at: Option<&str>,
     encryption: &Encryption,

@@ -9,7 +9,7 @@ use crate::common::encryption;
 use crate::connect::source::Source;
 
 /// Reads `--in-clear` and the key flags. Blocks while loading the keys.
-pub fn output_mode(matches: &Matches) -> Result<OutputMode, CommandError> {
+pub(crate) fn output_mode(matches: &Matches) -> Result<OutputMode, CommandError> {
     match OutputMode::new(matches)? {
         // A save decrypts nothing, so an operator who passes keys expects encrypted output.
         OutputMode::Plaintext if encryption(matches) != Encryption::default() => {
@@ -20,7 +20,7 @@ pub fn output_mode(matches: &Matches) -> Result<OutputMode, CommandError> {
 }
 
 /// Downloads a snapshot and atomically creates `file`. Returns the message to print.
-pub async fn save(mut source: Source, mode: &OutputMode, file: &str) -> Result<String, String> {
+pub(crate) async fn save(mut source: Source, mode: &OutputMode, file: &str) -> Result<String, String> {
     source.unless_encrypted = matches!(mode, OutputMode::Unspecified);
     let staged = StagedFile::new(file)?;
     let version = source.save(&*mode.disk(), &staged.path()).await?;

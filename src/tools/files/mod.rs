@@ -1,6 +1,6 @@
 //! Reads backups and writes snapshot files, for the commands that save, restore or search them.
 
-pub mod backups;
-pub mod download;
-pub mod plaintext;
-pub mod staged_file;
+pub(crate) mod backups;
+pub(crate) mod download;
+pub(crate) mod plaintext;
+pub(crate) mod staged_file;

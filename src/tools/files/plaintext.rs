@@ -10,11 +10,11 @@ use crate::args::{CommandError, Flag, Matches, switch};
 use crate::common::encryption;
 
 /// The `--in-clear` flag.
-pub const FLAG: Flag =
+pub(crate) const FLAG: Flag =
     switch("in-clear", "Write an unencrypted file, as etcd's tools require, even if the source is encrypted.");
 
 /// The encryption of the output file, as selected by the flags.
-pub enum OutputMode {
+pub(crate) enum OutputMode {
     /// Encrypt with the first configured key, by writing through this disk.
     Encrypted(Arc<dyn Disk>),
     /// Plaintext, requested with `--in-clear`.
@@ -25,7 +25,7 @@ pub enum OutputMode {
 
 impl OutputMode {
     /// Derives the mode from [`FLAG`] and the key flags. Blocks while loading the keys.
-    pub fn new(matches: &Matches) -> Result<Self, CommandError> {
+    pub(crate) fn new(matches: &Matches) -> Result<Self, CommandError> {
         if matches.try_is_on(FLAG.name).map_err(CommandError::Usage)? {
             return Ok(Self::Plaintext);
         }
@@ -43,7 +43,7 @@ impl OutputMode {
     }
 
     /// Returns the disk through which to write the file.
-    pub fn disk(&self) -> Arc<dyn Disk> {
+    pub(crate) fn disk(&self) -> Arc<dyn Disk> {
         match self {
             Self::Encrypted(disk) => disk.clone(),
             Self::Plaintext | Self::Unspecified => Arc::new(RealDisk),
@@ -51,7 +51,7 @@ impl OutputMode {
     }
 
     /// Returns a line to print after saving an encrypted file, or an empty string for plaintext.
-    pub fn notice(&self) -> &'static str {
+    pub(crate) fn notice(&self) -> &'static str {
         match self {
             Self::Encrypted(_) => {
                 "The file is encrypted: kelson needs the same keys to read it, and etcd's tools cannot read it\n"

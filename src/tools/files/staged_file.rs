@@ -9,7 +9,7 @@ use kelson_store::storage::temp_dir::ScratchDir;
 
 /// A file that is written in a scratch directory beside its destination. Commands that overlap
 /// therefore share no file, and the next command deletes what a killed one has left.
-pub struct StagedFile<'a> {
+pub(crate) struct StagedFile<'a> {
     destination: &'a Path,
     scratch: ScratchDir,
 }
@@ -17,7 +17,7 @@ pub struct StagedFile<'a> {
 impl<'a> StagedFile<'a> {
     /// Creates the scratch directory. Rejects a device, a pipe or a link to a descriptor, such as
     /// `/dev/stdout`, because the rename would replace that name and the reader would receive nothing.
-    pub fn new(file: &'a str) -> Result<Self, String> {
+    pub(crate) fn new(file: &'a str) -> Result<Self, String> {
         let destination = Path::new(file);
         if os::fs::leads_to_descriptor(destination) || fs::metadata(file).is_ok_and(|target| !target.is_file()) {
             return Err(format!(
@@ -29,12 +29,12 @@ impl<'a> StagedFile<'a> {
     }
 
     /// Returns the path to write to.
-    pub fn path(&self) -> PathBuf {
+    pub(crate) fn path(&self) -> PathBuf {
         self.scratch.path().join("snapshot.part")
     }
 
     /// Like [`Self::commit`], but fails if the destination exists.
-    pub fn commit_new(self) -> Result<(), String> {
+    pub(crate) fn commit_new(self) -> Result<(), String> {
         match fs::hard_link(self.path(), self.destination) {
             Ok(()) => self.sync_parent(),
             // The destination exists, is a dangling symbolic link, or cannot be a hard link.
@@ -43,7 +43,7 @@ impl<'a> StagedFile<'a> {
     }
 
     /// Durably renames the file, which the caller has synced, to its destination.
-    pub fn commit(self) -> Result<(), String> {
+    pub(crate) fn commit(self) -> Result<(), String> {
         fs::rename(self.path(), self.destination)
             .map_err(|error| format!("cannot rename the snapshot to {}: {error}", self.destination.display()))?;
         self.sync_parent()
@@ -58,7 +58,7 @@ impl<'a> StagedFile<'a> {
 }
 
 /// Fails if `file` exists.
-pub fn ensure_absent(file: &Path) -> Result<(), String> {
+pub(crate) fn ensure_absent(file: &Path) -> Result<(), String> {
     match file.exists() {
         true => Err(format!("{} already exists: choose another name, or move the file", file.display())),
         false => Ok(()),

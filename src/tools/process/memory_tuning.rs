@@ -39,7 +39,7 @@ const BUSY_INTERVALS: u32 = 3;
 
 /// Configures the allocators for a small footprint. Must be called before any large allocation or
 /// thread spawn.
-pub fn tune_for_footprint() {
+pub(crate) fn tune_for_footprint() {
     purge_eagerly();
     set_purge_delay(PURGE_DELAY_MS);
     // zstd uses glibc's malloc, which trims the top of its main arena only.
@@ -69,7 +69,7 @@ fn purge() {
 
 /// Enables huge pages and disables purging. Called at the start of a short-lived command that loads
 /// an entire store.
-pub fn tune_for_throughput() {
+pub(crate) fn tune_for_throughput() {
     set_huge_pages(true);
     set_purge_delay(-1);
 }
@@ -83,7 +83,7 @@ fn set_purge_delay(milliseconds: std::ffi::c_long) {
 
 /// Delays purging while writes are heavy and the process is well below its memory limit.
 /// `written_bytes` returns the cumulative size of all puts.
-pub async fn tune_purge_delay(written_bytes: impl Fn() -> u64) -> ! {
+pub(crate) async fn tune_purge_delay(written_bytes: impl Fn() -> u64) -> ! {
     let mut activity = WriteActivity { bytes: written_bytes(), intervals_left: 0 };
     let mut intervals_since_purge = 0;
     loop {
@@ -132,7 +132,7 @@ fn used_bytes_if_low() -> Option<u64> {
 
 /// Enables huge pages once the process is large. Disables them and returns when memory use is no
 /// longer well below the limit.
-pub async fn tune_huge_pages() {
+pub(crate) async fn tune_huge_pages() {
     tokio::time::sleep(STARTUP_DELAY).await;
     let mut is_enabled = false;
     // Check the limit each time: a member learns it only after importing etcd's data or discovering

@@ -9,7 +9,7 @@ use std::os::unix::net::UnixDatagram;
 use kelson_base::os;
 
 /// Sends a state such as `READY=1`, and logs a failure. Does nothing if `NOTIFY_SOCKET` is unset.
-pub fn notify_service_manager(state: &'static str) {
+pub(crate) fn notify_service_manager(state: &'static str) {
     if let Some(name) = std::env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty())
         && let Err(error) = send_to(&name, state)
     {

@@ -12,7 +12,7 @@ use rustix::process::getppid;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Resolves shortly after the current parent exits. Never resolves if the process has no parent.
-pub fn exited() -> impl Future<Output = ()> {
+pub(crate) fn exited() -> impl Future<Output = ()> {
     let parent = getppid();
     async move {
         while parent.is_none() || getppid() == parent {

@@ -29,7 +29,7 @@ const DESCRIPTOR_VARIABLE: &str = "KELSON_RESTART_DESCRIPTOR";
 /// # Errors
 /// Fails if the inherited descriptor cannot be read.
 #[expect(unsafe_code, reason = "the standard library cannot safely adopt a descriptor or remove a variable")]
-pub fn retain_startup_files() -> io::Result<()> {
+pub(crate) fn retain_startup_files() -> io::Result<()> {
     let mut inherited = Vec::new();
     if let Ok(number) = std::env::var(DESCRIPTOR_VARIABLE) {
         let descriptor: RawFd = number.parse::<u16>().map_err(io::Error::other)?.into();
@@ -49,7 +49,7 @@ pub fn retain_startup_files() -> io::Result<()> {
 ///
 /// # Errors
 /// Returns only on failure.
-pub fn replace_process() -> io::Result<Infallible> {
+pub(crate) fn replace_process() -> io::Result<Infallible> {
     let mut file = os::fs::anonymous_file()?;
     file.write_all(&serde_json::to_vec(&startup_files::retained())?)?;
     file.rewind()?;

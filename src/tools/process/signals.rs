@@ -28,7 +28,7 @@ static EXTRA_TIME: OnceLock<Duration> = OnceLock::new();
 ///
 /// The watchdog does not wait for the log. Call this after [`shutdown_requested`]; otherwise a
 /// signal between the two calls would reach only the watchdog.
-pub fn spawn_watchdog() {
+pub(crate) fn spawn_watchdog() {
     let warn = |error: io::Error| {
         tracing::warn!(%error, "failed to start the shutdown watchdog; shutdown may take longer than two seconds");
     };
@@ -68,7 +68,7 @@ fn register_signals() -> io::Result<(Signal, Signal)> {
 /// arrives before the first poll. A second signal then exits the process immediately.
 ///
 /// Must be called within a Tokio runtime.
-pub fn shutdown_requested() -> impl Future<Output = &'static str> {
+pub(crate) fn shutdown_requested() -> impl Future<Output = &'static str> {
     // Register now rather than on the first poll, so that a signal during startup is not lost.
     let signals = register_signals();
     async {
@@ -91,7 +91,10 @@ pub fn shutdown_requested() -> impl Future<Output = &'static str> {
 
 /// Awaits `start`, but exits the process if `shutdown` resolves first. Startup can wait for peers
 /// indefinitely or spend a long time loading data, and only an exit interrupts it.
-pub async fn start_or_exit<T>(shutdown: impl Future<Output = &'static str>, start: impl Future<Output = T>) -> T {
+pub(crate) async fn start_or_exit<T>(
+    shutdown: impl Future<Output = &'static str>,
+    start: impl Future<Output = T>,
+) -> T {
     tokio::select! {
         outcome = start => outcome,
         reason = shutdown => {
@@ -104,7 +107,7 @@ pub async fn start_or_exit<T>(shutdown: impl Future<Output = &'static str>, star
 
 /// Awaits a graceful `shutdown`, and exits the process if it takes too long, for example because no
 /// member can take over leadership or requests are waiting for a quorum.
-pub async fn finish_or_exit(extra_time: Duration, shutdown: impl Future<Output = ()>) {
+pub(crate) async fn finish_or_exit(extra_time: Duration, shutdown: impl Future<Output = ()>) {
     let limit = GRACEFUL_TIMEOUT + *EXTRA_TIME.get_or_init(|| extra_time);
     if tokio::time::timeout(limit, shutdown).await.is_err() {
         tracing::warn!(?limit, "graceful shutdown timed out; exiting immediately");

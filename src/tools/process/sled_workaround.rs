@@ -7,7 +7,7 @@
 /// Makes every `PATH` lookup fail, unless the backups at `backup_url` need the Azure CLI and the
 /// programs that it runs. Must be called while the process has only one thread.
 #[expect(unsafe_code, reason = "sled has no option for this, and set_var is unsafe in a multithreaded process")]
-pub fn disable_path_lookup(backup_url: &str) {
+pub(crate) fn disable_path_lookup(backup_url: &str) {
     let variable = |name| std::env::var(name).unwrap_or_default().to_ascii_lowercase();
     let uses_cli = ["1", "true", "on", "yes", "y"].contains(&&*variable("AZURE_USE_AZURE_CLI"))
         || variable("AZURE_CREDENTIAL_TYPE").ends_with("cli");

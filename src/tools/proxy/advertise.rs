@@ -21,12 +21,12 @@ const REQUEST_BYTES_MAX: usize = 4 << 10;
 const EMPTY_MESSAGE: &[u8] = &[0; 5];
 
 /// Returns true for a MemberList request that does not ask for the real members.
-pub fn applies_to(request: &Request<Incoming>) -> bool {
+pub(crate) fn applies_to(request: &Request<Incoming>) -> bool {
     request.uri().path() == MEMBER_LIST && !request.headers().contains_key(REAL_MEMBERS)
 }
 
 /// The proxy's entry in the member list.
-pub struct Advertisement {
+pub(crate) struct Advertisement {
     /// Never empty, because clients skip members without a name.
     name: String,
     /// `None` advertises the address that the client connected to.
@@ -35,14 +35,14 @@ pub struct Advertisement {
 
 impl Advertisement {
     /// Takes `--advertise-client-url`. An empty value gives `None`: MemberList is then forwarded.
-    pub fn new(url: Option<&str>) -> Option<Self> {
+    pub(crate) fn new(url: Option<&str>) -> Option<Self> {
         let name = dns_lookup::get_hostname().ok().filter(|name| !name.is_empty());
         let name = name.unwrap_or_else(|| "grpc-proxy".to_owned());
         (url != Some("")).then(|| Self { name, url: url.map(str::to_owned) })
     }
 
     /// Handles a request that arrived at the `local` address.
-    pub async fn member_list(&self, request: Request<Incoming>, local: SocketAddr) -> Response<Body> {
+    pub(crate) async fn member_list(&self, request: Request<Incoming>, local: SocketAddr) -> Response<Body> {
         // Unlike the local address, the authority is valid behind NAT and matches the certificate.
         let dialed = request.uri().authority().filter(|authority| authority.port().is_some());
         let url = self.url.clone().or_else(|| dialed.map(ToString::to_string)).unwrap_or_else(|| local.to_string());

@@ -8,7 +8,7 @@ use crate::console::{print, print_error};
 
 /// Runs `kelson NAME start [flags]`. As in etcd, flags may precede `start`. etcd ignores further
 /// arguments, but one may be a TLS flag without its dashes, or the `false` of a boolean flag.
-pub fn start(
+pub(crate) fn start(
     command: &'static Command,
     run: fn(&Matches) -> Result<ExitCode, String>,
     args: Vec<OsString>,

@@ -36,10 +36,11 @@ const ERROR_RESETS_MAX: usize = 65_536;
 const NO_BROWSERS: &str = "the proxy accepts no request from a web page: use a member, and add the origin to --cors\n";
 
 /// Responds to a request, given the local address at which it arrived.
-pub type Handler = Arc<dyn Fn(Request<Incoming>, SocketAddr) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
+pub(crate) type Handler =
+    Arc<dyn Fn(Request<Incoming>, SocketAddr) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
 
 /// Translates the listener's flags to a server [`Config`], which the TLS code expects.
-pub fn config(matches: &Matches) -> Result<Config, String> {
+pub(crate) fn config(matches: &Matches) -> Result<Config, String> {
     let path = |name: &str| matches.value(name).filter(|path| !path.is_empty()).map(PathBuf::from);
     let client_tls = TlsConfig {
         cert_file: path("cert-file"),
@@ -88,7 +89,7 @@ pub fn config(matches: &Matches) -> Result<Config, String> {
 
 /// Binds the address of `url`. TCP keepalive ends the watches and the waiting calls of a client
 /// whose host has died, which the member cannot detect behind the proxy.
-pub async fn bind(url: &Url) -> Result<TcpListener, String> {
+pub(crate) async fn bind(url: &Url) -> Result<TcpListener, String> {
     let (host, port) = (url.host(), url.port().unwrap_or(0));
     let listener = TcpListener::bind((host, port)).await;
     let listener = listener.and_then(|listener| enable_keepalive(&listener).map(|()| listener));
@@ -96,7 +97,7 @@ pub async fn bind(url: &Url) -> Result<TcpListener, String> {
 }
 
 /// Accepts connections, and passes their requests to `handler`.
-pub async fn serve(listener: TcpListener, tls: Option<Arc<Acceptor>>, handler: Handler) -> ! {
+pub(crate) async fn serve(listener: TcpListener, tls: Option<Arc<Acceptor>>, handler: Handler) -> ! {
     loop {
         match skip_aborted(|| listener.accept()).await {
             Ok((stream, address)) => drop(task::spawn(serve_connection(stream, address, tls.clone(), handler.clone()))),
@@ -153,13 +154,13 @@ async fn serve_connection(stream: TcpStream, address: SocketAddr, tls: Option<Ar
 }
 
 /// Returns true for a gRPC call.
-pub fn is_grpc(request: &Request<Incoming>) -> bool {
+pub(crate) fn is_grpc(request: &Request<Incoming>) -> bool {
     let content_type = request.headers().get(header::CONTENT_TYPE);
     content_type.is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/grpc"))
 }
 
 /// Builds the response of `/health` from the error of the check, if any.
-pub fn health_response(error: Option<String>) -> Response<Body> {
+pub(crate) fn health_response(error: Option<String>) -> Response<Body> {
     let is_healthy = error.is_none();
     let status = if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let reason = serde_json::Value::from(error.unwrap_or_default());
@@ -167,7 +168,7 @@ pub fn health_response(error: Option<String>) -> Response<Body> {
 }
 
 /// Builds a plain-text response.
-pub fn text_response(status: StatusCode, body: impl Into<Bytes>) -> Response<Body> {
+pub(crate) fn text_response(status: StatusCode, body: impl Into<Bytes>) -> Response<Body> {
     let mut response = Response::new(Body::new(http_body_util::Full::new(body.into())));
     *response.status_mut() = status;
     let content_type = HeaderValue::from_static("text/plain; charset=utf-8");

@@ -38,7 +38,7 @@ const UNRESPONSIVE_MESSAGE: &str = "the member behind the proxy stopped respondi
 
 /// The `--dial-keepalive-*` flags.
 #[derive(Clone, Copy, Default)]
-pub struct Keepalive {
+pub(crate) struct Keepalive {
     /// The interval of HTTP/2 pings; `None` disables them.
     pub time: Option<Duration>,
     /// The timeout of pings and probes.
@@ -47,7 +47,7 @@ pub struct Keepalive {
 
 /// The result of a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Health {
+pub(crate) enum Health {
     /// The member serves requests and has a leader.
     Ready,
     /// The member is down, stopping or without a leader.
@@ -57,7 +57,7 @@ pub enum Health {
 }
 
 /// One client URL of the cluster.
-pub struct Member {
+pub(crate) struct Member {
     /// The address and TLS settings.
     pub remote: Remote,
     keepalive: Keepalive,
@@ -104,19 +104,19 @@ impl Candidate for Member {
 
 impl Member {
     /// Connects on first use. The member counts as ready until a probe fails.
-    pub fn new(remote: Remote, keepalive: Keepalive) -> Self {
+    pub(crate) fn new(remote: Remote, keepalive: Keepalive) -> Self {
         let calls = ArcSwap::from_pointee(Connection::new(&remote, keepalive));
         let probes = ArcSwap::from_pointee(probe_channel(&remote, keepalive));
         Self { remote, keepalive, calls, probes, is_ready: AtomicBool::new(true) }
     }
 
     /// Returns a channel for the proxy's own calls, which need a timeout.
-    pub fn channel(&self) -> Channel {
+    pub(crate) fn channel(&self) -> Channel {
         self.calls.load().channel.clone()
     }
 
     /// Forwards a client's call.
-    pub async fn call(&self, request: Request<Body>) -> Result<Response<Body>, StdError> {
+    pub(crate) async fn call(&self, request: Request<Body>) -> Result<Response<Body>, StdError> {
         let connection = self.calls.load_full();
         let mut aborted = Box::pin(connection.aborted.clone().cancelled_owned());
         let response = tokio::select! {
@@ -127,12 +127,12 @@ impl Member {
     }
 
     /// Ends all calls in flight with `Unavailable`. Later calls use a new connection.
-    pub fn abort_calls(&self) {
+    pub(crate) fn abort_calls(&self) {
         self.calls.swap(Arc::new(Connection::new(&self.remote, self.keepalive))).aborted.cancel();
     }
 
     /// Calls the gRPC health service, which needs no token.
-    pub async fn probe(&self) -> Health {
+    pub(crate) async fn probe(&self) -> Health {
         let mut client = HealthClient::new(Channel::clone(&self.probes.load()));
         let mut request = tonic::Request::new(HealthCheckRequest::default());
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));

@@ -26,7 +26,7 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The members behind the proxy.
-pub struct Upstream {
+pub(crate) struct Upstream {
     /// Its current member gets the calls.
     pub pool: Pool<Member>,
     keepalive: Keepalive,
@@ -34,7 +34,7 @@ pub struct Upstream {
 
 impl Upstream {
     /// Starts with the first of the comma-separated `endpoints`.
-    pub fn new(tls: &TlsOptions, endpoints: &str, keepalive: Keepalive) -> Result<Self, String> {
+    pub(crate) fn new(tls: &TlsOptions, endpoints: &str, keepalive: Keepalive) -> Result<Self, String> {
         let mut members = Vec::new();
         for endpoint in endpoints.split(',').map(str::trim).filter(|endpoint| !endpoint.is_empty()) {
             let remote = Remote::new(tls, endpoint)?;
@@ -50,14 +50,14 @@ impl Upstream {
     }
 
     /// Starts with the first of `remotes`, of which there must be one.
-    pub fn of(remotes: impl Iterator<Item = Remote>) -> Self {
+    pub(crate) fn of(remotes: impl Iterator<Item = Remote>) -> Self {
         let keepalive = Keepalive::default();
         Self { pool: Pool::new(remotes.map(|remote| Member::new(remote, keepalive))), keepalive }
     }
 
     /// Forwards a call to the current member. If the member is unreachable, this call fails and the
     /// next one goes to another member.
-    pub async fn forward(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
+    pub(crate) async fn forward(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
         // An error in the client's request stream, such as a cancellation, is no member failure.
         let request_error = Arc::<OnceLock<Status>>::default();
         let error_slot = request_error.clone();
@@ -76,7 +76,7 @@ impl Upstream {
     }
 
     /// Checks the cluster with a read, as etcd's proxy does. Returns the error if it is unhealthy.
-    pub async fn health_error(&self) -> Option<String> {
+    pub(crate) async fn health_error(&self) -> Option<String> {
         let mut client = KvClient::new(self.pool.current().0.channel());
         let request = pb::RangeRequest { key: "a".into(), ..pb::RangeRequest::default() };
         match tokio::time::timeout(HEALTH_TIMEOUT, client.range(request)).await {
@@ -90,7 +90,7 @@ impl Upstream {
 
     /// Probes the members and fails over from unhealthy ones. Failed calls do not reveal a frozen
     /// member, because its kernel still accepts connections.
-    pub async fn monitor(&self) -> ! {
+    pub(crate) async fn monitor(&self) -> ! {
         loop {
             let members = self.pool.endpoints();
             if members.len() > 1 {
@@ -119,7 +119,7 @@ impl Upstream {
 
     /// Refreshes the endpoints from the cluster's member list every `interval`, like auto-sync in
     /// etcd's client. Never returns.
-    pub async fn auto_sync(&self, tls: &TlsOptions, interval: Duration) {
+    pub(crate) async fn auto_sync(&self, tls: &TlsOptions, interval: Duration) {
         loop {
             tokio::time::sleep(interval).await;
             let (member, current) = self.pool.current();

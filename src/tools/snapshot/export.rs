@@ -15,7 +15,7 @@ use crate::common::{KEY_FILE, KMS, describe_bump, member_config, plural};
 use crate::progress::Progress;
 
 /// The `export` command group.
-pub const GROUP: Command = Command {
+pub(crate) const GROUP: Command = Command {
     name: "export",
     usage: "COMMAND",
     long: "Exports kelson's data in another format.",
@@ -25,7 +25,7 @@ pub const GROUP: Command = Command {
 };
 
 /// The `etcd-data-dir` command.
-pub const COMMAND: Command = Command {
+pub(crate) const COMMAND: Command = Command {
     name: "etcd-data-dir",
     usage: "SOURCE --data-dir DIR",
     short: "Create an etcd data directory from a snapshot file or a stopped member",
@@ -51,7 +51,7 @@ with the same --name and --initial-* flags as given here.",
 };
 
 /// Flags of `export etcd-data-dir`.
-pub const FLAGS: &[Flag] = &[
+pub(crate) const FLAGS: &[Flag] = &[
     option("data-dir", "DIR", "Data directory to create. Default: NAME.etcd"),
     option("wal-dir", "DIR", "WAL directory for etcd, if it should be outside the data directory."),
     option("from-wal-dir", "DIR", "WAL directory of the stopped member, if it used --wal-dir."),
@@ -76,7 +76,7 @@ pub const FLAGS: &[Flag] = &[
 ];
 
 /// Runs the command.
-pub fn run(matches: &Matches) -> Result<String, CommandError> {
+pub(crate) fn run(matches: &Matches) -> Result<String, CommandError> {
     let file = matches.single_arg("SOURCE").map_err(CommandError::Usage)?.into();
     let skip_hash_check = matches.try_is_on("skip-hash-check").map_err(CommandError::Usage)?;
     let from = Source { file, skip_hash_check, bump_revision: parse_bump(matches).map_err(CommandError::Usage)? };

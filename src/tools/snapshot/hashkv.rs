@@ -15,7 +15,7 @@ use crate::common::{KEY_FILE, KMS, encryption};
 use crate::progress::Progress;
 
 /// The `hashkv` command.
-pub const COMMAND: Command = Command {
+pub(crate) const COMMAND: Command = Command {
     name: "hashkv",
     usage: "FILE [--rev N]",
     short: "Print the KV hash of a snapshot file",
@@ -31,11 +31,11 @@ revision mean equal data. The file's SHA-256 trailer is verified, unless --skip-
 };
 
 /// Flags of `snapshot hashkv`.
-pub const FLAGS: &[Flag] =
+pub(crate) const FLAGS: &[Flag] =
     &[KEY_FILE, KMS, option("rev", "N", "Last revision to hash. Default: the latest"), SKIP_HASH_CHECK, output::FLAG];
 
 /// Runs the command.
-pub fn run(matches: &Matches) -> Result<String, CommandError> {
+pub(crate) fn run(matches: &Matches) -> Result<String, CommandError> {
     let file = matches.single_arg("FILE").map_err(CommandError::Usage)?;
     let revision = matches.value("rev").unwrap_or("0");
     let revision = revision
@@ -59,7 +59,7 @@ pub fn run(matches: &Matches) -> Result<String, CommandError> {
 ///
 /// # Errors
 /// Fails if the file is unreadable or corrupt, or does not contain `revision`.
-pub fn items(disk: Arc<dyn Disk>, path: &Path, revision: i64) -> Result<[Item; 3], String> {
+pub(crate) fn items(disk: Arc<dyn Disk>, path: &Path, revision: i64) -> Result<[Item; 3], String> {
     let open = |disk: &dyn Disk| SnapshotReader::open_on(disk, path).map_err(|error| error.to_string());
     let file = open(&*disk)?;
     let meta = file.meta().map_err(|error| error.to_string())?;

@@ -3,18 +3,18 @@
 //!
 //! Each command has a submodule. Restore and export are implemented in the library.
 
-pub mod export;
-pub mod hashkv;
-pub mod output;
-pub mod restore;
-pub mod save;
+pub(crate) mod export;
+pub(crate) mod hashkv;
+pub(crate) mod output;
+pub(crate) mod restore;
+pub(crate) mod save;
 mod single_member;
-pub mod status;
+pub(crate) mod status;
 
 use crate::args::{Command, exit};
 
 /// The `snapshot` command group.
-pub const GROUP: Command = Command {
+pub(crate) const GROUP: Command = Command {
     name: "snapshot",
     usage: "COMMAND",
     long: "Saves, inspects and restores snapshots. The files use etcd's format, so kelson and etcd's tools can

@@ -5,12 +5,12 @@ use serde_json::Value;
 use crate::args::{Flag, option};
 
 /// The `--write-out` flag.
-pub const FLAG: Flag =
+pub(crate) const FLAG: Flag =
     option("write-out", "FORMAT", "Output format: simple (comma-separated), table, json or fields. Default: simple")
         .short('w');
 
 /// One named value in the output.
-pub struct Item {
+pub(crate) struct Item {
     /// The item's names in the `table`, `fields` and `json` formats, in that order.
     pub names: [&'static str; 3],
     /// The human-readable value, for `simple` and `table`.
@@ -20,7 +20,7 @@ pub struct Item {
 }
 
 /// Renders `items` in `format`. Fails if the format is unknown.
-pub fn render(format: &str, items: &[Item]) -> Result<String, String> {
+pub(crate) fn render(format: &str, items: &[Item]) -> Result<String, String> {
     match format {
         "simple" => Ok(items.iter().map(|item| item.display.as_str()).collect::<Vec<_>>().join(", ") + "\n"),
         "table" => Ok(table(items)),

@@ -17,7 +17,7 @@ use crate::process::memory_tuning;
 use crate::progress::Progress;
 
 /// The `restore` command.
-pub const COMMAND: Command = Command {
+pub(crate) const COMMAND: Command = Command {
     name: "restore",
     usage: "FILE --data-dir DIR\n--from LOCATION [--at REVISION|TIME] --data-dir DIR",
     short: "Create a data directory from a snapshot file or from backups",
@@ -56,7 +56,7 @@ With --from, performs a point-in-time restore from backups (see kelson --backup-
 };
 
 /// Flags of `restore`.
-pub const FLAGS: &[Flag] = &[
+pub(crate) const FLAGS: &[Flag] = &[
     option("from", "LOCATION", "Restore from backups instead of a file: the member's --backup-dir or --backup-url."),
     option(
         "at",
@@ -95,21 +95,21 @@ pub const FLAGS: &[Flag] = &[
 ];
 
 /// The `--bump-revision` flag.
-pub const BUMP: Flag = option(
+pub(crate) const BUMP: Flag = option(
     "bump-revision",
     "N",
     "Increase the latest revision by N, with --mark-compacted. 0 keeps the revision and the history. Default: \
      enough to skip the old cluster's revisions",
 );
 /// The `--mark-compacted` flag.
-pub const MARK: Flag = switch(
+pub(crate) const MARK: Flag = switch(
     "mark-compacted",
     "Mark all revisions as compacted, so that old watches are canceled and clients relist. Goes with a \
      --bump-revision above 0.",
 );
 
 /// Runs the command.
-pub fn run(matches: &Matches) -> Result<String, CommandError> {
+pub(crate) fn run(matches: &Matches) -> Result<String, CommandError> {
     let source = parse_source(matches).map_err(CommandError::Usage)?;
     let config = member_config(matches).map_err(CommandError::Usage)?;
     let is_replica = matches.try_is_on("replica").map_err(CommandError::Usage)?;
@@ -145,7 +145,7 @@ fn restore(config: &Config, source: &Source, is_replica: bool) -> Result<Restore
 }
 
 /// Reads [`BUMP`] and [`MARK`]. Returns `None` if kelson is to choose the amount.
-pub fn parse_bump(matches: &Matches) -> Result<Option<u64>, String> {
+pub(crate) fn parse_bump(matches: &Matches) -> Result<Option<u64>, String> {
     let parse = |number: &str| {
         let invalid = |_| format!("invalid value \"{number}\" for --bump-revision: expected a number of revisions");
         number.parse::<u64>().map_err(invalid)

@@ -9,7 +9,7 @@ use crate::files::download::{output_mode, save};
 use crate::files::plaintext;
 
 /// The `save` command.
-pub const COMMAND: Command = Command {
+pub(crate) const COMMAND: Command = Command {
     name: "save",
     usage: "FILE [--endpoints URL]",
     short: "Save a running member's data to a file",
@@ -44,7 +44,7 @@ const ENV_PREFIX: &str = "ETCDCTL_";
 const ENDPOINT_DEFAULT: &str = "127.0.0.1:2379";
 
 /// Runs the command.
-pub fn run(matches: &Matches) -> Result<String, CommandError> {
+pub(crate) fn run(matches: &Matches) -> Result<String, CommandError> {
     let matches = matches.with_environment(ENV_PREFIX, flags::FLAGS, std::env::vars_os());
     let matches = &matches.map_err(CommandError::Usage)?;
     let file = matches.single_arg("FILE").map_err(CommandError::Usage)?;

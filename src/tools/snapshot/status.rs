@@ -16,7 +16,7 @@ use crate::common::{KEY_FILE, KMS, encryption};
 use crate::progress::Progress;
 
 /// The `status` command.
-pub const COMMAND: Command = Command {
+pub(crate) const COMMAND: Command = Command {
     name: "status",
     usage: "FILE",
     short: "Summarize a snapshot file",
@@ -32,11 +32,11 @@ this command also verifies the file's SHA-256 trailer, unless --skip-hash-check 
 };
 
 /// The flag that accepts a file whose SHA-256 trailer is missing or wrong.
-pub const SKIP_HASH_CHECK: Flag =
+pub(crate) const SKIP_HASH_CHECK: Flag =
     switch("skip-hash-check", "Skip verifying the SHA-256 trailer, which takes most of the time.");
 
 /// Flags of `snapshot status`.
-pub const FLAGS: &[Flag] = &[output::FLAG, SKIP_HASH_CHECK, KEY_FILE, KMS];
+pub(crate) const FLAGS: &[Flag] = &[output::FLAG, SKIP_HASH_CHECK, KEY_FILE, KMS];
 
 /// Summary of a snapshot file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -54,7 +54,7 @@ struct Status {
 }
 
 /// Runs the command.
-pub fn run(matches: &Matches) -> Result<String, CommandError> {
+pub(crate) fn run(matches: &Matches) -> Result<String, CommandError> {
     let file = matches.single_arg("FILE").map_err(CommandError::Usage)?;
     let format = matches.value("write-out").unwrap_or("simple");
     output::render(format, &[]).map_err(CommandError::Usage)?;
@@ -73,7 +73,7 @@ pub fn run(matches: &Matches) -> Result<String, CommandError> {
 ///
 /// # Errors
 /// Fails if the file is unreadable or has lost its trailer.
-pub fn open_with_trailer(disk: &dyn Disk, file: &str) -> Result<SnapshotReader, CommandError> {
+pub(crate) fn open_with_trailer(disk: &dyn Disk, file: &str) -> Result<SnapshotReader, CommandError> {
     let reader = SnapshotReader::open_on(disk, Path::new(file)).map_err(CommandError::failed)?;
     if reader.has_hash() {
         return Ok(reader);
@@ -95,7 +95,7 @@ pub fn open_with_trailer(disk: &dyn Disk, file: &str) -> Result<SnapshotReader, 
 ///
 /// # Errors
 /// Returns a message that explains how to take a current backup.
-pub fn reject_stale_db(file: &str) -> Result<(), String> {
+pub(crate) fn reject_stale_db(file: &str) -> Result<(), String> {
     frozen_database_note(&kelson_store::storage::fs::RealDisk, Path::new(file)).map_or(Ok(()), Err)
 }
 
@@ -103,7 +103,7 @@ pub fn reject_stale_db(file: &str) -> Result<(), String> {
 ///
 /// # Errors
 /// Fails if the file is unreadable or corrupt.
-pub fn items(disk: &dyn Disk, path: &Path) -> Result<[Item; 5], Error> {
+pub(crate) fn items(disk: &dyn Disk, path: &Path) -> Result<[Item; 5], Error> {
     Ok(read(disk, path, false)?.items())
 }
 

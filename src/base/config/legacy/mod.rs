@@ -12,7 +12,7 @@ const NO_V2_API: &str = "kelson does not serve the v2 API";
 const NO_V2_PROXY: &str = "kelson has no v2 proxy";
 
 /// Flags that every etcd 3 release ignores. They take a value only after `=`.
-pub static OBSOLETE: &[Flag] = &[
+pub(crate) static OBSOLETE: &[Flag] = &[
     obsolete("cluster-active-size"),
     obsolete("cluster-remove-delay"),
     obsolete("cluster-sync-interval"),
@@ -31,7 +31,7 @@ pub static OBSOLETE: &[Flag] = &[
 ];
 
 /// Flags that have no successor of the same type. [`apply`] translates those that are not ignored.
-pub static REMOVED: &[Flag] = &[
+pub(crate) static REMOVED: &[Flag] = &[
     text("enable-v2", "false").ignored(NO_V2_API),
     text("experimental-enable-v2v3", "").ignored(NO_V2_API),
     text("proxy", "off").ignored(NO_V2_PROXY),
@@ -103,13 +103,13 @@ const fn obsolete(name: &'static str) -> Flag {
 }
 
 /// Returns true for a removed flag that needs a value.
-pub fn takes_value(name: &str) -> bool {
+pub(crate) fn takes_value(name: &str) -> bool {
     // `--enable-v2` is a boolean whose value is not validated.
     name != "enable-v2" && REMOVED.iter().any(|flag| flag.name == name && !flag.is_bool())
 }
 
 /// Returns the name of the flag that an older release's environment variable sets.
-pub fn flag_for_variable(variable: &str) -> Option<&'static str> {
+pub(crate) fn flag_for_variable(variable: &str) -> Option<&'static str> {
     REMOVED.iter().find(|flag| flag.env_var() == variable).map(|flag| flag.name).or_else(|| {
         let suffix = variable.strip_prefix("ETCD_EXPERIMENTAL_")?;
         GRADUATED.iter().copied().find(|name| name.to_ascii_uppercase().replace('-', "_") == suffix)
@@ -117,12 +117,12 @@ pub fn flag_for_variable(variable: &str) -> Option<&'static str> {
 }
 
 /// Returns the name of the flag that an irregular key sets. Both arguments are in lowercase.
-pub fn flag_for_key(block: &str, key: &str) -> Option<&'static str> {
+pub(crate) fn flag_for_key(block: &str, key: &str) -> Option<&'static str> {
     FILE_KEYS.iter().find(|(parent, name, _)| *parent == block && *name == key).map(|(.., flag)| *flag)
 }
 
 /// Translates the removed flags that still have a meaning.
-pub fn apply(builder: &mut ConfigBuilder) -> Result<(), String> {
+pub(crate) fn apply(builder: &mut ConfigBuilder) -> Result<(), String> {
     let settings = builder.settings().clone();
     let boolean = |name: &str| settings.get(name).and_then(|value| parse_bool(value).ok());
     for gate in &GATES {

@@ -121,7 +121,7 @@ pub(in crate::config) struct Switch {
 
 impl Switch {
     /// Returns the switch with exactly this name.
-    pub fn named(name: &str) -> Option<Self> {
+    pub(crate) fn named(name: &str) -> Option<Self> {
         let flag = flags::find(name).or_else(|| flags::FILE_ONLY.iter().find(|flag| flag.name == name))?;
         let protection = PROTECTIONS.iter().find(|protection| protection.switches.contains(&flag.name))?;
         Some(Self { flag, protection })
@@ -129,7 +129,7 @@ impl Switch {
 
     /// Returns the switch that `name` probably means. If `is_shared`, other programs use such names
     /// too, as in `ETCD_BACKUP_SCHEDULE`, so only a close match counts.
-    pub fn intended_by(name: &str, is_shared: bool) -> Option<Self> {
+    pub(crate) fn intended_by(name: &str, is_shared: bool) -> Option<Self> {
         let name = letters(name).replace("transportsecurity", "");
         let prefixes = ["etcd", "kelson", "cfg", "experimental", "enable"];
         let name = prefixes.iter().fold(name.as_str(), |name, prefix| name.strip_prefix(prefix).unwrap_or(name));
@@ -154,13 +154,13 @@ impl Switch {
     }
 
     /// Returns true if `value` turns the protection on.
-    pub fn is_turned_on_by(self, value: &str) -> bool {
+    pub(crate) fn is_turned_on_by(self, value: &str) -> bool {
         let is_false = self.flag.is_bool() && parse_bool(value) == Ok(false);
         is_enabling(value) && !is_false && value != self.flag.default
     }
 
     /// Names the place of this switch in a configuration file.
-    pub fn key(self) -> String {
+    pub(crate) fn key(self) -> String {
         match self.protection.block {
             Some(block) => format!("it under {block}"),
             None => self.flag.name.to_owned(),
@@ -168,20 +168,20 @@ impl Switch {
     }
 
     /// Rejects the configuration for `mistake`, unless a valid setting turns the protection on.
-    pub fn require(self, builder: &mut ConfigBuilder, mistake: &str, fix: &str) {
+    pub(crate) fn require(self, builder: &mut ConfigBuilder, mistake: &str, fix: &str) {
         self.protection.require(builder, mistake, fix);
     }
 
     /// Checks the empty value that `subject` gives this switch, as an unset template variable does.
     /// etcd's sample configuration and its installers leave etcd's own settings empty.
-    pub fn check_empty(self, builder: &mut ConfigBuilder, subject: &str) {
+    pub(crate) fn check_empty(self, builder: &mut ConfigBuilder, subject: &str) {
         if self.flag.is_extension && !self.flag.is_bool() {
             self.require(builder, &format!("{subject} is empty"), "give it a value, or remove it");
         }
     }
 
     /// Checks a `value` that `subject` gives this switch beside a configuration file.
-    pub fn check_beside_file(self, builder: &mut ConfigBuilder, subject: &str, value: &str) {
+    pub(crate) fn check_beside_file(self, builder: &mut ConfigBuilder, subject: &str, value: &str) {
         if !self.is_turned_on_by(value) {
             return;
         }

@@ -7,7 +7,7 @@ use std::mem::MaybeUninit;
 use std::ops::Range;
 
 /// A parser event with its position.
-pub struct Event {
+pub(crate) struct Event {
     pub kind: Kind,
     pub anchor: Option<String>,
     /// Line number, from 1.
@@ -17,7 +17,7 @@ pub struct Event {
 }
 
 /// The events that make up a document.
-pub enum Kind {
+pub(crate) enum Kind {
     Scalar { text: String, tag: Option<String>, is_plain: bool },
     Alias(String),
     SequenceStart,
@@ -26,7 +26,7 @@ pub enum Kind {
 }
 
 /// A syntax error.
-pub struct Error {
+pub(crate) struct Error {
     /// Line number, from 1.
     pub line: usize,
     pub problem: String,
@@ -34,7 +34,7 @@ pub struct Error {
 
 /// Parses all documents, with collections nested at most `depth_max` deep.
 #[expect(unsafe_code, reason = "libyaml has a C-style interface")]
-pub fn documents(source: &str, depth_max: usize) -> Result<Vec<Event>, Error> {
+pub(crate) fn documents(source: &str, depth_max: usize) -> Result<Vec<Event>, Error> {
     let (mut parser, mut event) = (MaybeUninit::<libyaml_rs::yaml_parser_t>::uninit(), MaybeUninit::uninit());
     let (parser, event) = (parser.as_mut_ptr(), event.as_mut_ptr());
     let (mut events, mut depth) = (Vec::new(), 0);

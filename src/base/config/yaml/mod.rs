@@ -24,7 +24,7 @@ const INVISIBLE: [(char, &str); 2] =
     [('\u{a0}', "a no-break space (U+00A0)"), ('\u{feff}', "a byte order mark (U+FEFF)")];
 
 /// A value and its position in the file.
-pub struct Node<'a> {
+pub(crate) struct Node<'a> {
     pub value: Value<'a>,
     /// The value as it was typed.
     pub source: &'a str,
@@ -36,10 +36,10 @@ pub struct Node<'a> {
 }
 
 /// Entries in byte order of their keys, which is the order in which etcd applies them.
-pub type Mapping<'a> = BTreeMap<Rc<str>, Rc<Node<'a>>>;
+pub(crate) type Mapping<'a> = BTreeMap<Rc<str>, Rc<Node<'a>>>;
 
 /// The content of a node.
-pub enum Value<'a> {
+pub(crate) enum Value<'a> {
     /// The unquoted text, and what it resolves to.
     Scalar(Rc<str>, Scalar),
     Sequence(Vec<Rc<Node<'a>>>),
@@ -48,7 +48,7 @@ pub enum Value<'a> {
 
 /// The resolved type of a scalar.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Scalar {
+pub(crate) enum Scalar {
     Null,
     Bool(bool),
     /// Includes floats without a fraction, which etcd's conversion to JSON turns into integers.
@@ -59,7 +59,7 @@ pub enum Scalar {
 }
 
 /// The document of a file.
-pub struct Document<'a> {
+pub(crate) struct Document<'a> {
     /// `None` if the file has no document.
     pub root: Option<Rc<Node<'a>>>,
     /// Every key with its value, including overridden ones.
@@ -67,7 +67,7 @@ pub struct Document<'a> {
 }
 
 /// A key and its value.
-pub struct Pair<'a> {
+pub(crate) struct Pair<'a> {
     /// The key of the enclosing block, or `None` at the top level.
     pub block: Option<Rc<Node<'a>>>,
     pub key: Rc<Node<'a>>,
@@ -75,7 +75,7 @@ pub struct Pair<'a> {
 }
 
 /// Parses a file. An error quotes the offending line.
-pub fn parse(source: &str) -> Result<Document<'_>, String> {
+pub(crate) fn parse(source: &str) -> Result<Document<'_>, String> {
     let document = events::documents(source, DEPTH_MAX).and_then(|events| {
         let events = events.into_iter();
         Composer { source, events, anchors: HashMap::new(), pairs: Vec::new(), aliased_nodes: 0, end: 0 }.document()
@@ -92,7 +92,7 @@ pub fn parse(source: &str) -> Result<Document<'_>, String> {
 }
 
 /// Quotes part of a file for a message, unless it may hold credentials.
-pub fn quote(source: &str) -> String {
+pub(crate) fn quote(source: &str) -> String {
     let lower = source.to_ascii_lowercase();
     let is_secret = lower.contains("password") || lower.contains("username");
     format!("`{}`", if is_secret { "***".into() } else { excerpt(source.trim_end()) })

@@ -7,7 +7,6 @@ use std::sync::LazyLock;
 
 use aws_lc_rs::hmac;
 use base64::prelude::{BASE64_STANDARD as STANDARD, Engine};
-use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encode_key, skip_field};
 use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, Value};
 use serde_json::{Map, Value as Json, json};
@@ -38,11 +37,6 @@ pub fn to_text(name: &str, encoded: &[u8]) -> String {
         write_message(&mut text, &message);
     }
     text
-}
-
-/// Like [`to_text`], for a decoded message.
-pub fn message_to_text(name: &str, message: &impl Message) -> String {
-    to_text(name, &message.encode_to_vec())
 }
 
 fn write_message(text: &mut String, message: &DynamicMessage) {
@@ -237,9 +231,15 @@ fn truncate(bytes: &[u8]) -> &[u8] {
 
 #[cfg(test)]
 mod tests {
+    use prost::Message;
+
     use super::*;
     use crate::proto::etcdserverpb as pb;
     use pb::request_op::Request;
+
+    fn message_to_text(name: &str, message: &impl Message) -> String {
+        to_text(name, &message.encode_to_vec())
+    }
 
     #[test]
     fn values_and_passwords_are_redacted() {

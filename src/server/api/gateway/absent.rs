@@ -10,7 +10,7 @@ use tonic::body::Body;
 
 use crate::api::grpc::limits::request_budget::RequestBudget;
 
-pub use errors::text_error;
+pub(crate) use errors::text_error;
 
 /// The gRPC services that the full gateway would call.
 pub trait GrpcHandler: Send + Sync + 'static {
@@ -37,7 +37,7 @@ impl Gateway {
 }
 
 /// Stub for WebSocket support.
-pub mod websocket {
+pub(crate) mod websocket {
     use std::pin::Pin;
 
     /// Always empty, because no connection is ever upgraded.

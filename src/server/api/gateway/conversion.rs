@@ -17,10 +17,10 @@ use crate::api::middleware::response_body::PREFIX_BYTES;
 
 /// Protobuf bytes converted per step, so that other tasks can run in between. It is a multiple of
 /// three, so that the pieces of a value need no base64 padding.
-pub const PART_BYTES: usize = 9 << 10;
+pub(crate) const PART_BYTES: usize = 9 << 10;
 
 /// Reads the messages of a gRPC body on demand.
-pub struct MessageReader {
+pub(crate) struct MessageReader {
     body: Body,
     bytes: BytesMut,
     /// The part of the last frame that follows `bytes`.
@@ -28,12 +28,12 @@ pub struct MessageReader {
 }
 
 impl MessageReader {
-    pub fn new(body: Body) -> Self {
+    pub(crate) fn new(body: Body) -> Self {
         Self { body, bytes: BytesMut::new(), frame: Bytes::new() }
     }
 
     /// Returns the length of the next message, or `None` if the call finished successfully.
-    pub async fn next_len(&mut self) -> Result<Option<usize>, Status> {
+    pub(crate) async fn next_len(&mut self) -> Result<Option<usize>, Status> {
         if !self.fill(PREFIX_BYTES).await? {
             return Ok(None);
         }
@@ -68,7 +68,7 @@ impl MessageReader {
 }
 
 /// The conversion of one message to JSON.
-pub struct Conversion {
+pub(crate) struct Conversion {
     pub messages: MessageReader,
     /// The unfinished values, outermost first, each with the number of its unread bytes. That number
     /// excludes the values that follow in this list.
@@ -82,12 +82,12 @@ enum Value {
 
 impl Conversion {
     /// Starts on a message of `len` bytes, whose prefix has been read.
-    pub fn new(messages: MessageReader, output: MessageDescriptor, len: usize) -> Self {
+    pub(crate) fn new(messages: MessageReader, output: MessageDescriptor, len: usize) -> Self {
         Self { messages, open: vec![(Value::Object(ObjectWriter::new(output)), len)] }
     }
 
     /// Converts the next part. Returns true if more remains.
-    pub async fn write(&mut self, json: &mut Vec<u8>) -> Result<bool, Status> {
+    pub(crate) async fn write(&mut self, json: &mut Vec<u8>) -> Result<bool, Status> {
         match self.open.last_mut() {
             Some((_, 0)) | None => {}
             Some((Value::Bytes, unread)) => {

@@ -18,7 +18,7 @@ use super::paths::PATHS;
 
 /// Describes one gRPC method.
 #[derive(Clone, Debug)]
-pub struct Method {
+pub(crate) struct Method {
     /// The gRPC path, such as `/etcdserverpb.KV/Put`.
     pub path: &'static str,
     /// The request type.
@@ -26,13 +26,13 @@ pub struct Method {
     /// The response type.
     pub output: MessageDescriptor,
     /// True for a client-streaming method.
-    pub client_streams: bool,
+    pub(crate) client_streams: bool,
     /// True for a server-streaming method.
-    pub server_streams: bool,
+    pub(crate) server_streams: bool,
 }
 
 /// Returns all methods, keyed by their path under `/v3/`.
-pub fn methods() -> HashMap<&'static str, Method> {
+pub(crate) fn methods() -> HashMap<&'static str, Method> {
     let describe = |path: &'static str| {
         let (service, method) = path[1..].split_once('/').expect("the path has the form /service/method");
         let service = DESCRIPTOR_POOL.get_service_by_name(service).expect("the service is in the descriptors");
@@ -54,7 +54,7 @@ pub fn methods() -> HashMap<&'static str, Method> {
 ///
 /// # Errors
 /// Returns a parse error message for the client.
-pub fn encode_request(input: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>, String> {
+pub(crate) fn encode_request(input: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>, String> {
     if json.trim_ascii_start().is_empty() {
         return Ok(Vec::new());
     }
@@ -63,7 +63,7 @@ pub fn encode_request(input: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>,
 
 /// Truncates an error of [`encode_request`] after its position, for the audit log. The rest quotes
 /// the request, which may contain values and passwords.
-pub fn redact_error(error: &Status) -> Status {
+pub(crate) fn redact_error(error: &Status) -> Status {
     match error.message().split_once("): ") {
         Some((position, _)) => Status::new(error.code(), format!("{position}): invalid JSON request")),
         None => error.clone(),
@@ -72,7 +72,7 @@ pub fn redact_error(error: &Status) -> Status {
 
 /// Incrementally writes one protobuf response as a JSON object.
 #[derive(Debug)]
-pub struct ObjectWriter {
+pub(crate) struct ObjectWriter {
     output: MessageDescriptor,
     options: SerializeOptions,
     /// The number of the last field written, and true if it is a list that is still open.
@@ -81,7 +81,7 @@ pub struct ObjectWriter {
 
 impl ObjectWriter {
     /// Creates a writer for a message of type `output`.
-    pub fn new(output: MessageDescriptor) -> Self {
+    pub(crate) fn new(output: MessageDescriptor) -> Self {
         let options = SerializeOptions::new()
             .use_proto_field_name(true)
             .stringify_64_bit_integers(true)
@@ -93,7 +93,7 @@ impl ObjectWriter {
     ///
     /// # Errors
     /// Fails if the fields are not valid for the message type.
-    pub fn write(&mut self, fields: Bytes, json: &mut Vec<u8>) -> Result<(), DecodeError> {
+    pub(crate) fn write(&mut self, fields: Bytes, json: &mut Vec<u8>) -> Result<(), DecodeError> {
         let Some((first, last)) = first_and_last_field(&fields)? else { return Ok(()) };
         let start = json.len();
         match DynamicMessage::decode(self.output.clone(), fields.clone()) {
@@ -130,12 +130,12 @@ impl ObjectWriter {
     }
 
     /// Returns the message's field with this number.
-    pub fn field(&self, number: u32) -> Option<FieldDescriptor> {
+    pub(crate) fn field(&self, number: u32) -> Option<FieldDescriptor> {
         self.output.get_field(number)
     }
 
     /// Appends what precedes the next value of `field`. The caller appends the value.
-    pub fn begin_field(&mut self, field: &FieldDescriptor, json: &mut Vec<u8>) {
+    pub(crate) fn begin_field(&mut self, field: &FieldDescriptor, json: &mut Vec<u8>) {
         let separator = match self.last.replace((field.number(), field.is_list())) {
             Some((previous, true)) if previous == field.number() => return json.push(b','),
             Some((_, true)) => "],",
@@ -147,7 +147,7 @@ impl ObjectWriter {
     }
 
     /// Closes any open list and the object.
-    pub fn finish(self, json: &mut Vec<u8>) {
+    pub(crate) fn finish(self, json: &mut Vec<u8>) {
         json.extend_from_slice(match self.last {
             None => b"{}",
             Some((_, true)) => b"]}",
@@ -168,7 +168,7 @@ fn first_and_last_field(fields: &[u8]) -> Result<Option<(u32, u32)>, DecodeError
 
 /// Returns the length of the longest run of complete fields within `bytes_max`, but at least one
 /// field. Returns `None` if the first field is incomplete.
-pub fn complete_fields_len(bytes: &[u8], bytes_max: usize) -> Option<usize> {
+pub(crate) fn complete_fields_len(bytes: &[u8], bytes_max: usize) -> Option<usize> {
     let (mut rest, mut complete_len) = (bytes, None);
     while !rest.is_empty() && skip_next_field(&mut rest).is_ok() {
         let end = bytes.len() - rest.len();
@@ -182,12 +182,12 @@ pub fn complete_fields_len(bytes: &[u8], bytes_max: usize) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
+    use kelson_base::proto::{Put, Record, etcdserverpb as pb};
     use prost::Message;
     use prost_reflect::Kind;
 
     use super::*;
     use crate::api::grpc::limits::txn_depth::TOO_DEEP;
-    use kelson_base::proto::{Put, Record, etcdserverpb as pb};
     use pb::request_op::Request;
 
     fn method_at(path: &str) -> Method {

@@ -5,7 +5,7 @@ use bytes::{Bytes, BytesMut};
 
 /// An incremental splitter that scans each byte once.
 #[derive(Debug, Default)]
-pub struct JsonSplitter {
+pub(crate) struct JsonSplitter {
     bytes: BytesMut,
     /// Length of the prefix of `bytes` that has been scanned.
     scanned: usize,
@@ -17,23 +17,23 @@ pub struct JsonSplitter {
 
 impl JsonSplitter {
     /// Appends received bytes.
-    pub fn push(&mut self, bytes: &[u8]) {
+    pub(crate) fn push(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }
 
     /// Returns the number of buffered bytes.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.bytes.len()
     }
 
     /// Takes the remaining bytes at the end of the input, unless they are only whitespace.
-    pub fn take_remainder(&mut self) -> Option<Bytes> {
+    pub(crate) fn take_remainder(&mut self) -> Option<Bytes> {
         (!self.bytes.trim_ascii().is_empty()).then(|| self.take(self.bytes.len()))
     }
 
     /// Returns the next complete object or array. Any other input is not a valid request, and is
     /// returned with everything after it.
-    pub fn next(&mut self) -> Option<Bytes> {
+    pub(crate) fn next(&mut self) -> Option<Bytes> {
         loop {
             if self.in_string && !self.is_escaped {
                 // Fast path for long strings.

@@ -13,9 +13,9 @@ pub mod paths;
 mod request;
 mod response;
 mod scalar;
-pub mod websocket;
+pub(crate) mod websocket;
 
-pub use errors::text_error;
+pub(crate) use errors::text_error;
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -28,6 +28,7 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderName, Method as Verb, Request, Response, Version, header};
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, StreamBody};
+use kelson_base::blocking::Pool;
 use tonic::Status;
 use tonic::body::Body;
 
@@ -35,7 +36,6 @@ use crate::api::grpc;
 use crate::api::grpc::limits::request_budget::{self, RequestBudget, Reservation};
 use json::Method;
 use json_split::JsonSplitter;
-use kelson_base::blocking::Pool;
 
 /// A pending HTTP response.
 pub type ResponseFuture = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;

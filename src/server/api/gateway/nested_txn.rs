@@ -10,7 +10,7 @@ use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, SerializeOptions};
 ///
 /// # Errors
 /// Fails if the field is malformed or incomplete.
-pub fn skip_next_field(rest: &mut &[u8]) -> Result<u32, DecodeError> {
+pub(crate) fn skip_next_field(rest: &mut &[u8]) -> Result<u32, DecodeError> {
     let (number, wire_type) = decode_key(rest)?;
     skip_field(wire_type, number, rest, DecodeContext::default())?;
     Ok(number)
@@ -20,7 +20,7 @@ pub fn skip_next_field(rest: &mut &[u8]) -> Result<u32, DecodeError> {
 ///
 /// # Errors
 /// Fails if `fields` is not valid for the message type.
-pub fn write_message(
+pub(crate) fn write_message(
     message: &MessageDescriptor,
     fields: &[u8],
     options: &SerializeOptions,

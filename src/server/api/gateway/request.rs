@@ -20,7 +20,7 @@ const DEPTH_MAX: usize = 2 * 129 + 1;
 const CONTEXT_BYTES: usize = 30;
 
 /// Encodes the first JSON value as `message`. The error is for the client and quotes its input.
-pub fn encode(message: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>, String> {
+pub(crate) fn encode(message: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>, String> {
     // Skipping a value checks its syntax without recursion.
     IgnoredAny::deserialize(&mut serde_json::Deserializer::from_slice(json))
         .map_err(|error| syntax_error(json, &error))?;

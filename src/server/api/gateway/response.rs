@@ -28,7 +28,7 @@ const GRPC_CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-con
 ///
 /// # Errors
 /// Returns the status of a failed unary call.
-pub async fn from_grpc(
+pub(crate) async fn from_grpc(
     grpc_response: Response<Body>,
     method: &Method,
     budget: &ResponseBudget,
@@ -61,7 +61,7 @@ pub async fn from_grpc(
 }
 
 /// Builds the error response of a unary call.
-pub fn error_response(status: &Status) -> Response<Body> {
+pub(crate) fn error_response(status: &Status) -> Response<Body> {
     let text = serde_json::to_vec(&ErrorBody::new(status)).expect("an error body always serializes");
     json_response(http_status(status.code()), Body::new(Full::new(Bytes::from(text))))
 }

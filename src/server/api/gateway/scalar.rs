@@ -12,7 +12,7 @@ static STANDARD: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, BASE6
 static URL_SAFE: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, BASE64);
 
 /// The content of a string token; `None` for other tokens and for invalid Unicode.
-pub fn string(token: &[u8]) -> Option<Cow<'_, str>> {
+pub(crate) fn string(token: &[u8]) -> Option<Cow<'_, str>> {
     let content = token.strip_prefix(b"\"")?.strip_suffix(b"\"")?;
     if content.contains(&b'\\') {
         return serde_json::from_slice(token).ok().map(Cow::Owned);
@@ -21,7 +21,7 @@ pub fn string(token: &[u8]) -> Option<Cow<'_, str>> {
 }
 
 /// Base64 in either alphabet, with optional padding and line breaks.
-pub fn bytes(token: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn bytes(token: &[u8]) -> Option<Vec<u8>> {
     let text = string(token)?;
     STANDARD.decode(&*text).ok().or_else(|| {
         let text = text.replace(['\r', '\n'], "");
@@ -31,7 +31,7 @@ pub fn bytes(token: &[u8]) -> Option<Vec<u8>> {
 
 /// An integer in any JSON number notation, quoted or not. It never passes through a float, which
 /// would round lease and member IDs.
-pub fn integer<T: TryFrom<i128>>(token: &[u8]) -> Option<T> {
+pub(crate) fn integer<T: TryFrom<i128>>(token: &[u8]) -> Option<T> {
     let text = string(token).or_else(|| str::from_utf8(token).ok().map(Cow::Borrowed))?;
     text.parse().ok().or_else(|| scientific(&text))?.try_into().ok()
 }

@@ -56,20 +56,20 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, PAD.with
 /// Holds the future that takes over a connection after an HTTP upgrade. The listener passes the
 /// slot in the request extensions, and runs the future when HTTP is done. Clones share the slot.
 #[derive(Clone, Default)]
-pub struct UpgradeSlot(Arc<Mutex<Option<UpgradeFuture>>>);
+pub(crate) struct UpgradeSlot(Arc<Mutex<Option<UpgradeFuture>>>);
 
 /// Serves the upgraded protocol until either side closes.
 type UpgradeFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 impl UpgradeSlot {
     /// Takes the future, if the connection was upgraded.
-    pub fn take(&self) -> Option<UpgradeFuture> {
+    pub(crate) fn take(&self) -> Option<UpgradeFuture> {
         self.0.lock().take()
     }
 }
 
 /// Returns true if the request asks for a WebSocket upgrade.
-pub fn is_upgrade_request(parts: &Parts) -> bool {
+pub(crate) fn is_upgrade_request(parts: &Parts) -> bool {
     has_token(parts, header::CONNECTION, "upgrade") && has_token(parts, header::UPGRADE, "websocket")
 }
 
@@ -88,7 +88,7 @@ fn reject(status: StatusCode, text: &'static str) -> Response<Body> {
 
 /// Validates the handshake (RFC 6455, section 4.2.1) and accepts it. The call starts after the
 /// upgrade.
-pub fn accept(gateway: Arc<Gateway>, mut parts: Parts) -> Response<Body> {
+pub(crate) fn accept(gateway: Arc<Gateway>, mut parts: Parts) -> Response<Body> {
     if parts.method != Verb::GET {
         return reject(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
     }

@@ -94,7 +94,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the change is rejected or not committed in time.
-    pub async fn promote(
+    pub(crate) async fn promote(
         &self,
         credentials: &Credentials,
         request: pb::MemberPromoteRequest,

@@ -46,7 +46,7 @@ pub struct Sessions {
 }
 
 /// A session's entry in the wait queue.
-pub struct Waiter {
+pub(crate) struct Waiter {
     /// `<name>/<lease ID>`.
     pub key: Bytes,
     /// The key's create revision. The waiter with the lowest is the owner.
@@ -54,7 +54,7 @@ pub struct Waiter {
     /// The session's lease ID.
     pub lease: i64,
     /// The key's value, if the session was already in the queue.
-    pub existing_value: Option<Bytes>,
+    pub(crate) existing_value: Option<Bytes>,
     /// Response header of the transaction that enqueued the waiter.
     pub header: Option<pb::ResponseHeader>,
     /// Create revision of the owner's key, as read by that transaction.
@@ -73,12 +73,12 @@ impl Sessions {
 
     /// Returns a handle that acts with the credentials of `request`.
     #[must_use]
-    pub fn for_request<T>(&self, request: &tonic::Request<T>) -> Self {
+    pub(crate) fn for_request<T>(&self, request: &tonic::Request<T>) -> Self {
         Self { credentials: Credentials::from(request), ..self.clone() }
     }
 
     /// Lets a call that waits or streams outlast the client's token.
-    pub async fn with_verified_login(self, until: ValidUntil) -> Self {
+    pub(crate) async fn with_verified_login(self, until: ValidUntil) -> Self {
         Self { credentials: self.kv.access().verify_once(self.credentials, until).await, ..self }
     }
 
@@ -93,7 +93,7 @@ impl Sessions {
     /// Adds the session to the queue for `name`, or returns its existing entry.
     ///
     /// Cancel safe: a newly created key is deleted if this future or the waiter is dropped.
-    pub async fn enqueue(&self, name: &[u8], lease: i64, value: Bytes) -> Result<Waiter, SessionError> {
+    pub(crate) async fn enqueue(&self, name: &[u8], lease: i64, value: Bytes) -> Result<Waiter, SessionError> {
         let (sessions, name) = (self.clone(), Bytes::copy_from_slice(name));
         let (sender, receiver) = oneshot::channel();
         // Spawned because the proposal may commit after the call is cancelled. The undelivered
@@ -143,7 +143,7 @@ impl Sessions {
     ///
     /// An implicit lease is renewed only during this call. Afterwards nothing shows that the client
     /// is alive, because its connection may be a proxy's.
-    pub async fn wait_for_turn(&self, name: &[u8], waiter: &Waiter) -> Result<(), SessionError> {
+    pub(crate) async fn wait_for_turn(&self, name: &[u8], waiter: &Waiter) -> Result<(), SessionError> {
         tokio::select! {
             result = self.wait_for_predecessors(name, waiter) => result?,
             never = self.keep_alive(waiter.lease), if waiter.has_implicit_lease => match never {},
@@ -195,7 +195,7 @@ impl Sessions {
 
     /// Reads a waiter's key once it is first in the queue. Fails if the waiter may no longer write
     /// the key.
-    pub async fn read_key(&self, waiter: &Waiter) -> Result<pb::RangeResponse, SessionError> {
+    pub(crate) async fn read_key(&self, waiter: &Waiter) -> Result<pb::RangeResponse, SessionError> {
         // Another call in the same session may have deleted the key and recreated it at the back of
         // the queue.
         let (min_create_revision, max_create_revision) = (waiter.create_revision, waiter.create_revision);
@@ -210,12 +210,12 @@ impl Sessions {
     }
 
     /// Reads the owner's key, which is the oldest under `name`.
-    pub async fn owner(&self, name: &[u8]) -> Result<pb::RangeResponse, SessionError> {
+    pub(crate) async fn owner(&self, name: &[u8]) -> Result<pb::RangeResponse, SessionError> {
         Ok(self.kv.range(&self.credentials, &owner_query(name)).await?.load().await?)
     }
 
     /// Runs `operation` if `key` still has the given create revision.
-    pub async fn run_if_held(
+    pub(crate) async fn run_if_held(
         &self,
         key: Bytes,
         create_revision: i64,
@@ -230,7 +230,7 @@ impl Sessions {
     }
 
     /// Updates the value of a waiter's key. Returns `None` if the key was deleted or recreated.
-    pub async fn put_if_held(
+    pub(crate) async fn put_if_held(
         &self,
         key: Bytes,
         create_revision: i64,
@@ -255,7 +255,7 @@ impl Sessions {
     }
 
     /// Starts a watch with the client's permissions.
-    pub fn watch(&self, request: pb::WatchCreateRequest) -> EventStream {
+    pub(crate) fn watch(&self, request: pb::WatchCreateRequest) -> EventStream {
         // A large revision would otherwise be decoded at once.
         let request = pb::WatchCreateRequest { fragment: true, ..request };
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) };
@@ -269,7 +269,7 @@ impl Sessions {
 type Requests = stream::Iter<std::array::IntoIter<Result<pb::WatchRequest, tonic::Status>, 1>>;
 
 /// A watch flattened into single events, each with the header of its response.
-pub struct EventStream {
+pub(crate) struct EventStream {
     responses: WatchStream<Requests>,
     buffered: std::vec::IntoIter<mvccpb::Event>,
     header: Option<pb::ResponseHeader>,
@@ -278,7 +278,7 @@ pub struct EventStream {
 impl EventStream {
     /// Returns the next event, or `None` if the watch was cancelled, as by a compaction. The caller
     /// must then read the current state again.
-    pub async fn next(&mut self) -> Result<Option<(Option<pb::ResponseHeader>, mvccpb::Event)>, SessionError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<(Option<pb::ResponseHeader>, mvccpb::Event)>, SessionError> {
         loop {
             if let Some(event) = self.buffered.next() {
                 return Ok(Some((self.header, event)));
@@ -296,12 +296,12 @@ impl EventStream {
 
 impl Waiter {
     /// Returns true if the waiter was at the front of the queue when it was enqueued.
-    pub fn is_first(&self) -> bool {
+    pub(crate) fn is_first(&self) -> bool {
         self.owner_create_revision.is_none_or(|first| first == self.create_revision)
     }
 
     /// Hands the key over to the client: dropping the waiter no longer deletes it.
-    pub fn disarm(&mut self) {
+    pub(crate) fn disarm(&mut self) {
         self.cleanup = None;
     }
 }
@@ -340,7 +340,7 @@ fn compare_create_revision(key: Bytes, revision: i64) -> pb::Compare {
 }
 
 /// Returns the key range of the queue for `name`: all keys with the prefix `<name>/`.
-pub fn queue_range(name: &[u8]) -> (Bytes, Bytes) {
+pub(crate) fn queue_range(name: &[u8]) -> (Bytes, Bytes) {
     let (slash, next) = (b"/", b"0");
     ([name, slash].concat().into(), [name, next].concat().into())
 }

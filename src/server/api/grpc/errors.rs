@@ -87,7 +87,7 @@ impl Error {
     }
 
     /// Returns the message that etcd sends for this error.
-    pub fn message(&self) -> Cow<'static, str> {
+    pub(crate) fn message(&self) -> Cow<'static, str> {
         match self {
             Self::Validation(validate::Error::StreamSort) => {
                 Cow::Borrowed("RangeStream does not support custom sort orders")
@@ -109,76 +109,6 @@ impl Error {
             | Self::InvalidToken
             | Self::ResponseEvicted
             | Self::Snapshot(_) => Cow::Owned(format!("{PREFIX}{self}")),
-        }
-    }
-
-    /// Returns true if a retry may succeed, on this member or another. The failed write may still
-    /// have been applied.
-    pub fn is_retryable(&self) -> bool {
-        match self {
-            Self::Raft(_) | Self::Snapshot(_) | Self::ResponseEvicted => true,
-            Self::Validation(_)
-            | Self::State(_)
-            | Self::Membership(_)
-            | Self::UnknownAlarmAction
-            | Self::UnknownDowngradeAction
-            | Self::DowngradeFormat
-            | Self::DowngradeTarget
-            | Self::DowngradeInProgress
-            | Self::InvalidToken
-            | Self::PasswordTooLong
-            | Self::VerifyOnly
-            | Self::Bcrypt(_)
-            | Self::Learner => false,
-        }
-    }
-
-    /// Returns true if every member would return this error at the same applied index.
-    pub fn is_deterministic(&self) -> bool {
-        match self {
-            Self::Raft(_) | Self::Snapshot(_) | Self::ResponseEvicted | Self::InvalidToken | Self::Bcrypt(_) => false,
-            Self::Validation(_)
-            | Self::State(_)
-            | Self::Membership(_)
-            | Self::UnknownAlarmAction
-            | Self::UnknownDowngradeAction
-            | Self::DowngradeFormat
-            | Self::DowngradeTarget
-            | Self::DowngradeInProgress
-            | Self::PasswordTooLong
-            | Self::VerifyOnly
-            | Self::Learner => true,
-        }
-    }
-
-    /// Returns true if the process must exit.
-    pub fn is_fatal(&self) -> bool {
-        match self {
-            Self::Raft(error) => match error {
-                raft::Error::Fatal(_) => true,
-                raft::Error::NoLeader
-                | raft::Error::NotLeader
-                | raft::Error::LeaderChanged
-                | raft::Error::Timeout
-                | raft::Error::TooManyRequests
-                | raft::Error::Unreadable(_)
-                | raft::Error::Stopped => false,
-            },
-            Self::Validation(_)
-            | Self::ResponseEvicted
-            | Self::State(_)
-            | Self::Membership(_)
-            | Self::UnknownAlarmAction
-            | Self::UnknownDowngradeAction
-            | Self::DowngradeFormat
-            | Self::DowngradeTarget
-            | Self::DowngradeInProgress
-            | Self::Learner
-            | Self::InvalidToken
-            | Self::PasswordTooLong
-            | Self::VerifyOnly
-            | Self::Bcrypt(_)
-            | Self::Snapshot(_) => false,
         }
     }
 }
@@ -456,17 +386,5 @@ mod tests {
             let status = Status::from(error.clone());
             assert_eq!((status.code(), status.message()), (code, text), "{error:?}");
         }
-    }
-
-    #[test]
-    fn errors_are_classified_as_fatal_retryable_or_deterministic() {
-        let fatal = Error::from(raft::Error::Fatal("log: fdatasync failed".into()));
-        assert!(fatal.is_fatal() && fatal.is_retryable() && !fatal.is_deterministic());
-        let timeout = Error::from(raft::Error::Timeout);
-        assert!(!timeout.is_fatal() && timeout.is_retryable() && !timeout.is_deterministic());
-        let compacted = Error::from(state::Error::Compacted);
-        assert!(!compacted.is_fatal() && !compacted.is_retryable() && compacted.is_deterministic());
-        let too_large = Error::from(validate::Error::TooLarge);
-        assert!(!too_large.is_fatal() && !too_large.is_retryable());
     }
 }

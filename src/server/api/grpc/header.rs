@@ -11,11 +11,11 @@ pub fn at(node: &Node, revision: i64) -> Option<pb::ResponseHeader> {
 }
 
 /// Returns a header with the store's current revision.
-pub fn current(node: &Node) -> Option<pb::ResponseHeader> {
+pub(crate) fn current(node: &Node) -> Option<pb::ResponseHeader> {
     at(node, node.store().revision())
 }
 
 /// Returns a header with revision 0, for the Cluster service.
-pub fn without_revision(node: &Node) -> Option<pb::ResponseHeader> {
+pub(crate) fn without_revision(node: &Node) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader { revision: 0, ..node.header(0) })
 }

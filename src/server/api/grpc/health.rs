@@ -20,7 +20,7 @@ use crate::raft;
 const UNKNOWN_SERVICE: &str = "unknown service";
 
 /// Path of the `List` method, which tonic-health's generated service lacks.
-pub const LIST_PATH: &str = "/grpc.health.v1.Health/List";
+pub(crate) const LIST_PATH: &str = "/grpc.health.v1.Health/List";
 
 /// `grpc.health.v1.HealthListRequest`.
 #[derive(Clone, Copy, PartialEq, Message)]

@@ -14,11 +14,11 @@ use crate::raft::Node;
 type Renewal = (i64, Duration);
 
 /// Queues renewals and sends them to the leader.
-pub struct KeepAliveBatcher(rounds::Sender<i64, Renewal>);
+pub(crate) struct KeepAliveBatcher(rounds::Sender<i64, Renewal>);
 
 impl KeepAliveBatcher {
     /// Starts the sending task on the current runtime. `node` owns the task.
-    pub fn start(node: &Arc<Node>) -> Self {
+    pub(crate) fn start(node: &Arc<Node>) -> Self {
         let ((sender, queue), follower) = (rounds::queue(), node.clone());
         node.spawn(async move {
             rounds::run(&follower.meter().clock, queue, 0, |batch| send_batch(&follower, batch)).await;
@@ -27,7 +27,7 @@ impl KeepAliveBatcher {
     }
 
     /// Renews `lease` on the leader. Returns `None` if the queue is full or the outcome is unknown.
-    pub async fn renew(&self, lease: i64) -> Option<Renewal> {
+    pub(crate) async fn renew(&self, lease: i64) -> Option<Renewal> {
         let (sender, receiver) = oneshot::channel();
         self.0.try_send((lease, sender)).ok()?;
         receiver.await.ok()

@@ -65,7 +65,7 @@ impl Lease {
 
     /// Makes keep-alive streams end when `serving` becomes false.
     #[must_use]
-    pub fn with_shutdown_signal(self, serving: watch::Receiver<bool>) -> Self {
+    pub(crate) fn with_shutdown_signal(self, serving: watch::Receiver<bool>) -> Self {
         Self { serving: Arc::new(serving), ..self }
     }
 
@@ -148,7 +148,7 @@ impl Lease {
     ///
     /// # Errors
     /// Fails if no leader responds in time.
-    pub async fn renew(&self, lease: i64) -> Result<i64, Error> {
+    pub(crate) async fn renew(&self, lease: i64) -> Result<i64, Error> {
         let ttl = match self.renew_locally(lease).await {
             Some(ttl) if ttl > 0 => ttl,
             // Boxed because the slow path would dominate the size of this future, which is moved
@@ -276,7 +276,7 @@ impl Lease {
     /// # Errors
     /// Fails if the client lacks permission, too many requests are queued or the member is shutting
     /// down.
-    pub async fn leases(&self, credentials: &Credentials) -> Result<Listed<pb::LeaseLeasesResponse>, Error> {
+    pub(crate) async fn leases(&self, credentials: &Credentials) -> Result<Listed<pb::LeaseLeasesResponse>, Error> {
         self.access.require_user(credentials).await?;
         let caller = self.access.identify(credentials)?;
         self.node.wait_for_index().await?;

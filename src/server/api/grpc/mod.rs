@@ -10,7 +10,7 @@ use kelson_base::config::Config;
 pub mod auth;
 pub mod authn;
 pub mod cluster;
-pub mod concurrency;
+pub(crate) mod concurrency;
 pub mod election;
 pub mod errors;
 pub mod header;
@@ -18,7 +18,7 @@ pub mod health;
 mod keepalive_batch;
 pub mod kv;
 pub mod lease;
-pub mod lease_lists;
+pub(crate) mod lease_lists;
 pub mod limits;
 pub mod lock;
 pub mod maintenance;
@@ -27,7 +27,8 @@ mod service_impl;
 pub mod validate;
 pub mod watch;
 
-pub use errors::{Error, SessionError};
+pub use errors::Error;
+pub(crate) use errors::SessionError;
 
 /// Allowance for gRPC overhead on top of the request size limit (etcd's `grpcOverheadBytes`).
 const MESSAGE_OVERHEAD_BYTES: usize = 512 * 1024;
@@ -36,16 +37,16 @@ const MESSAGE_OVERHEAD_BYTES: usize = 512 * 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum size of a replicated request.
-    pub request_bytes_max: usize,
+    pub(crate) request_bytes_max: usize,
     /// Maximum number of compares in a transaction, and of operations in each branch.
-    pub txn_ops_max: usize,
+    pub(crate) txn_ops_max: usize,
     /// Size of live data plus history at which writes are rejected; `None` disables the quota.
     pub quota_bytes: Option<u64>,
 }
 
 impl Limits {
     /// Returns the size of the largest message that a service decodes.
-    pub fn message_bytes_max(&self) -> usize {
+    pub(crate) fn message_bytes_max(&self) -> usize {
         self.request_bytes_max + MESSAGE_OVERHEAD_BYTES
     }
 }

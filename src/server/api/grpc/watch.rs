@@ -63,12 +63,12 @@ mod tests {
     use hyper::server::conn::http2;
     use hyper_util::rt::{TokioExecutor, TokioIo};
     use hyper_util::service::TowerToHyperService;
+    use kelson_store::state::{Command, Store};
+    use kelson_store::watch::Options;
     use tokio::net::TcpListener;
     use tonic::transport::Endpoint;
 
     use super::*;
-    use kelson_store::state::{Command, Store};
-    use kelson_store::watch::Options;
     use pb::watch_client::WatchClient;
     use pb::watch_request::RequestUnion;
     use pb::watch_server::WatchServer;

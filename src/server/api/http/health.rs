@@ -29,7 +29,7 @@ const READYZ: &[HealthCheck] = &[
 const OPT_IN: &[HealthCheck] = &[HealthCheck::Backup];
 
 /// A path under `/livez` or `/readyz`, resolved to its checks.
-pub struct HealthEndpoint {
+pub(crate) struct HealthEndpoint {
     /// `livez` or `readyz`.
     kind: &'static str,
     checks: Vec<HealthCheck>,
@@ -37,7 +37,7 @@ pub struct HealthEndpoint {
 
 impl HealthEndpoint {
     /// Resolves `path`, or returns `None` if it is not a health endpoint.
-    pub fn from_path(path: &str) -> Option<Self> {
+    pub(crate) fn from_path(path: &str) -> Option<Self> {
         for (kind, checks) in [("livez", LIVEZ), ("readyz", READYZ)] {
             let Some(rest) = path.strip_prefix('/').and_then(|path| path.strip_prefix(kind)) else { continue };
             if rest.is_empty() {
@@ -52,7 +52,7 @@ impl HealthEndpoint {
     }
 
     /// Runs the checks. The response lists each result on failure or with `?verbose`.
-    pub async fn handle(&self, endpoints: &HttpEndpoints, query: &Query) -> HttpResponse {
+    pub(crate) async fn handle(&self, endpoints: &HttpEndpoints, query: &Query) -> HttpResponse {
         let mut lines = String::new();
         let mut failed = Vec::new();
         for check in self.checks.iter().filter(|check| !query.values("exclude").any(|name| name == check.name())) {
@@ -116,7 +116,7 @@ impl HealthCheck {
 }
 
 /// Returns the first failure among the checks of `/readyz`. Being a learner is none.
-pub async fn readiness_problem(probe: &dyn Probe) -> Option<String> {
+pub(crate) async fn readiness_problem(probe: &dyn Probe) -> Option<String> {
     // Without a leader, the linearizable read would wait for its timeout.
     if !probe.has_leader() {
         return Some("running, no leader".to_owned());
@@ -133,7 +133,7 @@ pub async fn readiness_problem(probe: &dyn Probe) -> Option<String> {
 
 /// Handles `/health`, which requires no alarms, a leader and a successful read.
 /// `?serializable=true` checks only this member, and `?exclude=` ignores the named alarms.
-pub async fn health(endpoints: &HttpEndpoints, query: &Query) -> HttpResponse {
+pub(crate) async fn health(endpoints: &HttpEndpoints, query: &Query) -> HttpResponse {
     let serializable = query.values("serializable").next() == Some("true");
     let excluded: Vec<_> = query.values("exclude").collect();
     let reason = unhealthy_reason(endpoints.probe.as_ref(), serializable, &excluded).await;

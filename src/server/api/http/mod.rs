@@ -31,7 +31,7 @@ use kelson_base::metrics::Metrics;
 use kelson_base::proto::etcdserverpb as pb;
 use origin_check::OriginPolicy;
 
-pub use health::readiness_problem;
+pub(crate) use health::readiness_problem;
 pub use ui::Ui;
 
 /// A running health check. The error is the reason for the failure.
@@ -114,7 +114,7 @@ enum ListenerKind {
 
 impl HttpEndpoints {
     /// Creates the full set of endpoints, for client listeners.
-    pub fn for_clients(config: &Config, probe: Arc<dyn Probe>, metrics: Arc<Metrics>) -> Self {
+    pub(crate) fn for_clients(config: &Config, probe: Arc<dyn Probe>, metrics: Arc<Metrics>) -> Self {
         let ui = config.enable_ui.then(|| Ui::new(config.control_url.as_deref()));
         Self {
             probe,
@@ -126,13 +126,13 @@ impl HttpEndpoints {
     }
 
     /// Creates the metrics and health endpoints, for `--listen-metrics-urls`.
-    pub fn for_metrics(config: &Config, probe: Arc<dyn Probe>, metrics: Arc<Metrics>) -> Self {
+    pub(crate) fn for_metrics(config: &Config, probe: Arc<dyn Probe>, metrics: Arc<Metrics>) -> Self {
         let ui = metrics.history.as_ref().map(|_| Ui::new(None).with_client_port(config));
         Self { probe, metrics, listener: ListenerKind::Metrics, has_pprof: false, ui }
     }
 
     /// Creates `/version` and etcd's peer endpoints, for `--listen-peer-urls`.
-    pub fn for_peers(probe: Arc<dyn Probe>, metrics: Arc<Metrics>) -> Self {
+    pub(crate) fn for_peers(probe: Arc<dyn Probe>, metrics: Arc<Metrics>) -> Self {
         Self { probe, metrics, listener: ListenerKind::Peers, has_pprof: false, ui: None }
     }
 
@@ -153,7 +153,7 @@ impl HttpEndpoints {
 
     /// Returns a response if the request must not reach an endpoint: a host or origin rejection, a
     /// CORS preflight or a redirect to the canonical path. Also used for the JSON gateway.
-    pub fn intercept(&self, request: &http::request::Parts) -> Option<Response<Full<Bytes>>> {
+    pub(crate) fn intercept(&self, request: &http::request::Parts) -> Option<Response<Full<Bytes>>> {
         let mut response = match &self.listener {
             ListenerKind::Clients(policy) => match policy.rejection(request, &*self.probe) {
                 Some(rejection) => return Some(rejection),
@@ -167,7 +167,7 @@ impl HttpEndpoints {
     }
 
     /// Returns the CORS headers to add to the response.
-    pub fn cors_headers(&self, request: &http::request::Parts) -> HeaderMap {
+    pub(crate) fn cors_headers(&self, request: &http::request::Parts) -> HeaderMap {
         match &self.listener {
             ListenerKind::Clients(policy) => policy.cors_headers(request, &*self.probe),
             ListenerKind::Metrics | ListenerKind::Peers => HeaderMap::new(),

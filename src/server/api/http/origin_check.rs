@@ -24,7 +24,7 @@ const ANY: HeaderValue = HeaderValue::from_static("*");
 const PRIVATE_DOMAINS: [&str; 4] = ["localhost", "local", "internal", "svc"];
 
 /// The allowed hosts and origins of the client listeners.
-pub struct OriginPolicy {
+pub(crate) struct OriginPolicy {
     /// `None` allows all.
     hosts: Option<BTreeSet<String>>,
     /// `None` allows all.
@@ -35,7 +35,7 @@ pub struct OriginPolicy {
 
 impl OriginPolicy {
     /// Builds the policy from `--host-whitelist` and `--cors`.
-    pub fn new(config: &Config) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
         let control_url = config.control_url.iter().filter_map(|url| Url::parse(url).ok());
         Self {
             hosts: allowlist(&config.host_whitelist),
@@ -45,7 +45,7 @@ impl OriginPolicy {
     }
 
     /// Returns the error response for a request whose host or origin is not allowed.
-    pub fn rejection(&self, request: &Parts, probe: &dyn Probe) -> Option<HttpResponse> {
+    pub(crate) fn rejection(&self, request: &Parts, probe: &dyn Probe) -> Option<HttpResponse> {
         self.host_rejection(request).or_else(|| self.origin_rejection(request, probe))
     }
 
@@ -122,7 +122,7 @@ impl OriginPolicy {
     }
 
     /// Returns the CORS response headers, or none if the origin is not allowed.
-    pub fn cors_headers(&self, request: &Parts, probe: &dyn Probe) -> HeaderMap {
+    pub(crate) fn cors_headers(&self, request: &Parts, probe: &dyn Probe) -> HeaderMap {
         let mut headers = HeaderMap::new();
         let allowed = match &self.origins {
             None => ANY,

@@ -9,7 +9,7 @@ use http::{HeaderValue, Request, Uri};
 /// Percent-decodes the unreserved characters (letters, digits and `-._~`) in the request's path.
 /// Endpoint names contain no others, and under RFC 3986 only these can be decoded without changing
 /// the meaning.
-pub fn decode_unreserved<B>(mut request: Request<B>) -> Request<B> {
+pub(crate) fn decode_unreserved<B>(mut request: Request<B>) -> Request<B> {
     if request.uri().path().contains('%')
         && let Some(uri) = with_path(request.uri(), decode(request.uri().path()))
     {
@@ -19,7 +19,7 @@ pub fn decode_unreserved<B>(mut request: Request<B>) -> Request<B> {
 }
 
 /// Returns the redirect target if the path is not canonical.
-pub fn redirect_location(uri: &Uri) -> Option<HeaderValue> {
+pub(crate) fn redirect_location(uri: &Uri) -> Option<HeaderValue> {
     let clean = clean(uri.path())?;
     HeaderValue::try_from(with_query(clean, uri).into_bytes()).ok()
 }

@@ -21,7 +21,7 @@ struct HashRequest {
 
 /// Returns the cluster ID and the member ID of an etcd member that asks for its Raft messages, as
 /// `rafthttp` does of every peer several times a second.
-pub fn etcd_caller<B>(request: &Request<B>) -> Option<(u64, u64)> {
+pub(crate) fn etcd_caller<B>(request: &Request<B>) -> Option<(u64, u64)> {
     let (_, from) = request.uri().path().strip_prefix("/raft/stream/")?.rsplit_once('/')?;
     let cluster_id = request.headers().get(CLUSTER_ID)?.to_str().ok()?;
     u64::from_str_radix(cluster_id, 16).ok().zip(u64::from_str_radix(from, 16).ok())

@@ -9,24 +9,24 @@ use http::{Response, StatusCode};
 use http_body_util::Full;
 
 /// A fully buffered response.
-pub type HttpResponse = Response<Full<Bytes>>;
+pub(crate) type HttpResponse = Response<Full<Bytes>>;
 
 const TEXT: &str = "text/plain; charset=utf-8";
 /// Prometheus' text format.
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";
 
 /// Returns an empty 200 response.
-pub fn empty() -> HttpResponse {
+pub(crate) fn empty() -> HttpResponse {
     Response::new(Full::default())
 }
 
 /// Returns a 200 response with plain text.
-pub fn text(body: impl Into<Bytes>) -> HttpResponse {
+pub(crate) fn text(body: impl Into<Bytes>) -> HttpResponse {
     with_type(body, TEXT)
 }
 
 /// Returns a 200 response with metrics. `is_compressed` marks `body` as already gzipped.
-pub fn metrics(body: Bytes, is_compressed: bool) -> HttpResponse {
+pub(crate) fn metrics(body: Bytes, is_compressed: bool) -> HttpResponse {
     let mut response = with_type(body, METRICS);
     if is_compressed {
         response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
@@ -35,7 +35,7 @@ pub fn metrics(body: Bytes, is_compressed: bool) -> HttpResponse {
 }
 
 /// Returns true if the request's `Accept-Encoding` allows gzip.
-pub fn accepts_gzip(request: &http::request::Parts) -> bool {
+pub(crate) fn accepts_gzip(request: &http::request::Parts) -> bool {
     let accepted = request.headers.get_all(ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
     accepted.flat_map(|value| value.split(',')).any(|part| {
         let (name, weight) = part.split_once(';').unwrap_or((part, ""));
@@ -44,24 +44,24 @@ pub fn accepts_gzip(request: &http::request::Parts) -> bool {
 }
 
 /// Returns a 200 response with JSON. The exact content type varies between etcd's endpoints.
-pub fn json(body: impl Into<Bytes>, content_type: &'static str) -> HttpResponse {
+pub(crate) fn json(body: impl Into<Bytes>, content_type: &'static str) -> HttpResponse {
     with_type(body, content_type)
 }
 
 /// Returns an error response like Go's `http.Error`: the text and a newline.
-pub fn error(status: StatusCode, text: &str) -> HttpResponse {
+pub(crate) fn error(status: StatusCode, text: &str) -> HttpResponse {
     let mut response = no_sniff(with_type(format!("{text}\n"), TEXT));
     *response.status_mut() = status;
     response
 }
 
 /// Returns Go's default 404 response.
-pub fn not_found() -> HttpResponse {
+pub(crate) fn not_found() -> HttpResponse {
     error(StatusCode::NOT_FOUND, "404 page not found")
 }
 
 /// Returns a 307 redirect, which preserves the method and body.
-pub fn redirect(location: HeaderValue) -> HttpResponse {
+pub(crate) fn redirect(location: HeaderValue) -> HttpResponse {
     let mut response = empty();
     *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
     response.headers_mut().insert(LOCATION, location);
@@ -69,20 +69,20 @@ pub fn redirect(location: HeaderValue) -> HttpResponse {
 }
 
 /// Returns a 405 response that allows only GET.
-pub fn method_not_allowed() -> HttpResponse {
+pub(crate) fn method_not_allowed() -> HttpResponse {
     let mut response = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
     response
 }
 
 /// Adds the header that disables MIME sniffing in browsers.
-pub fn no_sniff(mut response: HttpResponse) -> HttpResponse {
+pub(crate) fn no_sniff(mut response: HttpResponse) -> HttpResponse {
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
 }
 
 /// Returns a 200 response with the given content type.
-pub fn typed(body: impl Into<Bytes>, content_type: &'static str) -> HttpResponse {
+pub(crate) fn typed(body: impl Into<Bytes>, content_type: &'static str) -> HttpResponse {
     with_type(body, content_type)
 }
 
@@ -93,11 +93,11 @@ fn with_type(body: impl Into<Bytes>, content_type: &'static str) -> HttpResponse
 }
 
 /// A decoded query string.
-pub struct Query(Vec<(String, String)>);
+pub(crate) struct Query(Vec<(String, String)>);
 
 impl Query {
     /// Parses the query string of `request`.
-    pub fn parse(request: &http::request::Parts) -> Self {
+    pub(crate) fn parse(request: &http::request::Parts) -> Self {
         let query = request.uri.query().unwrap_or_default();
         let pairs = query.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -107,12 +107,12 @@ impl Query {
     }
 
     /// Returns true if the parameter is present, with or without a value.
-    pub fn has(&self, name: &str) -> bool {
+    pub(crate) fn has(&self, name: &str) -> bool {
         self.values(name).next().is_some()
     }
 
     /// Returns all values of a parameter.
-    pub fn values<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+    pub(crate) fn values<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         self.0.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 }

@@ -46,7 +46,7 @@ struct TrackedConnection {
 }
 
 /// The counters of one connection. Only the connection's task writes them.
-pub struct ConnCounters {
+pub(crate) struct ConnCounters {
     address: Option<SocketAddr>,
     requests: AtomicU64,
     received_bytes: AtomicU64,
@@ -63,7 +63,7 @@ struct ClientKey {
 }
 
 /// Keeps a connection in the statistics until it is dropped.
-pub struct Registration {
+pub(crate) struct Registration {
     stats: Arc<ConnStats>,
     id: u64,
     counts: Arc<ConnCounters>,
@@ -71,21 +71,21 @@ pub struct Registration {
 
 /// A client's per-second rates, summed over its connections.
 #[derive(Clone, Debug, Default)]
-pub struct ClientRates {
+pub(crate) struct ClientRates {
     /// Address of the busiest connection; `None` for a Unix socket.
     pub address: Option<SocketAddr>,
     /// Number of open connections.
     pub connections: usize,
     /// The `User-Agent` header, such as `grpc-go/1.71.0`.
-    pub user_agent: Option<HeaderValue>,
+    pub(crate) user_agent: Option<HeaderValue>,
     /// The credentials, used to look up the user name.
     pub credentials: Credentials,
     /// Requests started per second.
     pub requests: f64,
     /// Bytes received from the client per second.
-    pub received_bytes: f64,
+    pub(crate) received_bytes: f64,
     /// Bytes sent to the client per second.
-    pub sent_bytes: f64,
+    pub(crate) sent_bytes: f64,
     /// The weight of the connection at `address`.
     busiest_weight: f64,
 }
@@ -97,7 +97,7 @@ impl ConnStats {
     }
 
     /// Starts tracking a new connection.
-    pub fn register(self: &Arc<Self>, address: Option<SocketAddr>) -> Registration {
+    pub(crate) fn register(self: &Arc<Self>, address: Option<SocketAddr>) -> Registration {
         let counts = Arc::new(ConnCounters {
             address,
             requests: AtomicU64::new(0),
@@ -116,7 +116,7 @@ impl ConnStats {
 
     /// Returns the busiest clients since the previous sample. Takes time linear in the number of
     /// connections.
-    pub fn top_clients(&self) -> Arc<[ClientRates]> {
+    pub(crate) fn top_clients(&self) -> Arc<[ClientRates]> {
         let now = self.clock.now();
         let mut registry = self.registry.lock();
         if let Some((sampled_at, clients)) = &registry.last_sample
@@ -178,7 +178,7 @@ impl TrackedConnection {
 
 impl Registration {
     /// Returns the connection's counters.
-    pub fn counts(&self) -> Arc<ConnCounters> {
+    pub(crate) fn counts(&self) -> Arc<ConnCounters> {
         self.counts.clone()
     }
 }
@@ -198,7 +198,7 @@ fn add(count: &AtomicU64, delta: u64) -> u64 {
 
 impl ConnCounters {
     /// Counts a request.
-    pub fn record_request<B>(&self, request: &Request<B>) {
+    pub(crate) fn record_request<B>(&self, request: &Request<B>) {
         // The first request may be a login without a token, and credentials rarely change later.
         if add(&self.requests, 1).is_power_of_two() {
             let user_agent = request.headers().get(header::USER_AGENT).cloned();
@@ -210,12 +210,12 @@ impl ConnCounters {
     }
 
     /// Counts bytes received from the client.
-    pub fn record_received(&self, bytes: usize) {
+    pub(crate) fn record_received(&self, bytes: usize) {
         add(&self.received_bytes, bytes as u64);
     }
 
     /// Counts bytes sent to the client.
-    pub fn record_sent(&self, bytes: usize) {
+    pub(crate) fn record_sent(&self, bytes: usize) {
         add(&self.sent_bytes, bytes as u64);
     }
 }

@@ -25,7 +25,7 @@ const GZIP_MEMBERS_MAX: usize = 1024;
 
 /// The transformation that a [`GzipBody`] applies.
 #[derive(Clone, Copy, Debug)]
-pub enum Direction {
+pub(crate) enum Direction {
     /// Decompresses compressed messages, to at most `bytes_max` bytes each.
     Inflate { bytes_max: usize },
     /// Compresses all messages except large ones.
@@ -33,7 +33,7 @@ pub enum Direction {
 }
 
 /// A body adapter that compresses or decompresses each gRPC message.
-pub struct GzipBody<B> {
+pub(crate) struct GzipBody<B> {
     body: B,
     direction: Direction,
     /// Received bytes that have not been forwarded yet.
@@ -44,7 +44,7 @@ pub struct GzipBody<B> {
 
 impl<B> GzipBody<B> {
     /// Wraps a request or response body.
-    pub fn new(body: B, direction: Direction) -> Self {
+    pub(crate) fn new(body: B, direction: Direction) -> Self {
         Self { body, direction, buffer: BytesMut::new(), passthrough_bytes: 0 }
     }
 
@@ -149,7 +149,7 @@ fn inflate(compressed: &[u8], bytes_max: usize) -> Result<Bytes, Status> {
 /// # Errors
 /// Fails if the input is invalid or truncated, or has too many members. `plain` keeps the output so
 /// far.
-pub fn inflate_to(plain: &mut Vec<u8>, mut compressed: &[u8], bytes_max: usize) -> io::Result<()> {
+pub(crate) fn inflate_to(plain: &mut Vec<u8>, mut compressed: &[u8], bytes_max: usize) -> io::Result<()> {
     for _ in 0..GZIP_MEMBERS_MAX {
         let mut member = GzDecoder::new(compressed);
         let limit = bytes_max.saturating_sub(plain.len()) as u64;

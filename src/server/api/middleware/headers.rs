@@ -16,15 +16,15 @@ const RETAINED_HEADER_BYTES_MAX: usize = 1024;
 /// Size limit for a header that [`strip_unused`] keeps; enough for a JWT with many claims.
 const CREDENTIAL_BYTES_MAX: usize = 16 << 10;
 /// Header that names the compression of a request's or response's messages.
-pub const GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+pub(crate) const GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
 /// The call options carried in a request's headers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct GrpcHeaders {
+pub(crate) struct GrpcHeaders {
     /// The client's `grpc-timeout`.
     pub timeout: Option<Duration>,
     /// True if the request may contain gzipped messages. The response is then compressed too.
-    pub is_gzip: bool,
+    pub(crate) is_gzip: bool,
 }
 
 impl GrpcHeaders {
@@ -32,7 +32,7 @@ impl GrpcHeaders {
     ///
     /// # Errors
     /// Returns the response to send if they are invalid.
-    pub fn parse<B>(request: &Request<B>) -> Result<Self, Box<Response<Body>>> {
+    pub(crate) fn parse<B>(request: &Request<B>) -> Result<Self, Box<Response<Body>>> {
         let [mut content_type, mut timeout, mut encoding] = [None; 3];
         // Requests have few headers, so one pass is cheaper than three lookups.
         for (name, value) in request.headers() {
@@ -73,7 +73,7 @@ impl GrpcHeaders {
 
 /// Drops unused headers if the headers are large. They would otherwise stay in memory for the whole
 /// call, and a client can open any number of calls.
-pub fn strip_unused<B>(mut request: Request<B>) -> Request<B> {
+pub(crate) fn strip_unused<B>(mut request: Request<B>) -> Request<B> {
     let bytes: usize = request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
     if bytes <= RETAINED_HEADER_BYTES_MAX {
         return request;
@@ -92,7 +92,7 @@ pub fn strip_unused<B>(mut request: Request<B>) -> Request<B> {
 }
 
 /// Returns the status for a call whose `grpc-timeout` has expired.
-pub fn deadline_exceeded() -> Status {
+pub(crate) fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 

@@ -20,7 +20,7 @@ use crate::api::grpc::limits::request_budget::{RequestBudget, Reservation, too_m
 
 /// Finds message boundaries in a body that arrives in arbitrary chunks.
 #[derive(Default)]
-pub struct MessageCounter {
+pub(crate) struct MessageCounter {
     /// The next message's prefix, of which `prefix_len` bytes have arrived.
     prefix: [u8; PREFIX_BYTES],
     prefix_len: usize,
@@ -32,7 +32,7 @@ pub struct MessageCounter {
 
 impl MessageCounter {
     /// Consumes a chunk and returns the number of message prefixes that it completes.
-    pub fn count(&mut self, mut bytes: &[u8]) -> u64 {
+    pub(crate) fn count(&mut self, mut bytes: &[u8]) -> u64 {
         let mut started = 0;
         loop {
             let skipped = self.remaining.min(bytes.len());
@@ -55,18 +55,18 @@ impl MessageCounter {
     }
 
     /// Returns true if the last chunk ended on a message boundary.
-    pub fn is_at_boundary(&self) -> bool {
+    pub(crate) fn is_at_boundary(&self) -> bool {
         self.prefix_len == 0 && self.remaining == 0
     }
 
     /// Returns the bytes received so far of an incomplete message.
-    pub fn partial_bytes(&self) -> usize {
+    pub(crate) fn partial_bytes(&self) -> usize {
         self.prefix_len + if self.remaining > 0 { self.len - self.remaining } else { 0 }
     }
 }
 
 /// Wraps a request body so that its messages are counted in `method`'s metrics.
-pub fn count_received<B>(body: B, method: Arc<GrpcMethod>) -> Body
+pub(crate) fn count_received<B>(body: B, method: Arc<GrpcMethod>) -> Body
 where
     B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static,
 {
@@ -81,7 +81,7 @@ where
 
 /// A request body on the peer port. It is charged to the budget while it waits for its first
 /// message or for the rest of a partial one.
-pub struct PeerBody<B> {
+pub(crate) struct PeerBody<B> {
     body: B,
     counter: MessageCounter,
     /// True if data has arrived and ends on a message boundary.
@@ -93,7 +93,7 @@ pub struct PeerBody<B> {
 
 impl<B> PeerBody<B> {
     /// Wraps `body`, charging it to `budget`.
-    pub fn new(body: B, budget: RequestBudget) -> Self {
+    pub(crate) fn new(body: B, budget: RequestBudget) -> Self {
         Self { body, counter: MessageCounter::default(), is_at_boundary: false, budget, reservation: None }
     }
 }

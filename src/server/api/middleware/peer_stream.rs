@@ -17,7 +17,7 @@ use tonic::codegen::StdError;
 use super::response_body::PREFIX_BYTES;
 
 /// Decodes the messages of a request body. Rejects compressed messages, which peers never send.
-pub struct RequestStream<Q, B> {
+pub(crate) struct RequestStream<Q, B> {
     body: B,
     bytes_max: usize,
     /// Received bytes that have not been decoded yet.
@@ -27,7 +27,7 @@ pub struct RequestStream<Q, B> {
 
 impl<Q: Message + Default, B> RequestStream<Q, B> {
     /// Creates a stream that accepts messages of up to `bytes_max` bytes.
-    pub fn new(body: B, bytes_max: usize) -> Self {
+    pub(crate) fn new(body: B, bytes_max: usize) -> Self {
         Self { body, bytes_max, buffer: BytesMut::new(), message: PhantomData }
     }
 

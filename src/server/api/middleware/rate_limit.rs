@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tonic::Status;
 
 /// The rate limits of one member.
-pub struct RateLimiter {
+pub(crate) struct RateLimiter {
     by_address: Option<Limit<IpAddr>>,
     by_user: Option<Limit<Arc<str>>>,
 }
@@ -34,7 +34,7 @@ struct Window<K> {
 
 impl RateLimiter {
     /// Creates a limiter. A limit of 0 is disabled.
-    pub fn new(limits: RateLimits) -> Self {
+    pub(crate) fn new(limits: RateLimits) -> Self {
         Self { by_address: Limit::new(limits.by_address), by_user: Limit::new(limits.by_user) }
     }
 
@@ -43,7 +43,7 @@ impl RateLimiter {
     /// # Errors
     /// Returns `ResourceExhausted` if the address or the user has reached its limit for this
     /// second.
-    pub fn admit(
+    pub(crate) fn admit(
         &self,
         now: Duration,
         address: Option<IpAddr>,

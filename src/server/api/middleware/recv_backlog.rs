@@ -27,7 +27,7 @@ use crate::api::grpc::limits::request_budget::{RequestBudget, Reservation};
 use crate::api::middleware::message_count::MessageCounter;
 
 /// The bidirectional streaming methods.
-pub const BIDI_METHODS: [&str; 3] = [
+pub(crate) const BIDI_METHODS: [&str; 3] = [
     "/etcdserverpb.Watch/Watch",
     "/etcdserverpb.Lease/LeaseKeepAlive",
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
@@ -46,7 +46,7 @@ const BUFFERED_BYTES_MAX: usize = 1 << 20;
 const CHUNK_BYTES: usize = 16 << 10;
 
 /// The unread request data of one connection.
-pub struct RecvBacklog {
+pub(crate) struct RecvBacklog {
     streams: StreamSet,
     budget: RequestBudget,
     /// Held while the backlog is at least [`SCAN_BYTES`].
@@ -55,7 +55,7 @@ pub struct RecvBacklog {
 
 /// The tracked streams of one connection. Clones share the same set.
 #[derive(Clone, Default)]
-pub struct StreamSet(Arc<Shared>);
+pub(crate) struct StreamSet(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
@@ -101,17 +101,17 @@ struct TrackedBody<B> {
 
 impl RecvBacklog {
     /// Creates the backlog of a new connection.
-    pub fn new(budget: RequestBudget) -> Self {
+    pub(crate) fn new(budget: RequestBudget) -> Self {
         Self { streams: StreamSet::default(), budget, reservation: None }
     }
 
     /// Returns the handle for registering streams.
-    pub fn streams(&self) -> StreamSet {
+    pub(crate) fn streams(&self) -> StreamSet {
         self.streams.clone()
     }
 
     /// Updates the charge. Returns `Ready` if the connection must be closed.
-    pub fn poll_over_budget(&mut self, cx: &Context<'_>) -> Poll<()> {
+    pub(crate) fn poll_over_budget(&mut self, cx: &Context<'_>) -> Poll<()> {
         let shared = &*self.streams.0;
         if shared.received_bytes.load(Relaxed) >= SCAN_BYTES {
             shared.scan();
@@ -140,13 +140,13 @@ impl Shared {
 
 impl StreamSet {
     /// Records the size of a DATA frame that does not end its stream.
-    pub fn record_received(&self, bytes: usize) {
+    pub(crate) fn record_received(&self, bytes: usize) {
         let received_bytes = &self.0.received_bytes;
         received_bytes.store(received_bytes.load(Relaxed) + bytes, Relaxed);
     }
 
     /// Registers a stream and returns an equivalent body whose unread data is accounted for.
-    pub fn track<B>(self, body: B) -> Body
+    pub(crate) fn track<B>(self, body: B) -> Body
     where
         B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Send + Unpin + 'static,
     {

@@ -18,7 +18,7 @@ const GRACE_ELECTION_TIMEOUTS: u32 = 3;
 
 /// Notifies `hub` and `leader_lost` when the grace period expires, and again when a leader is
 /// elected. Returns when the node stops.
-pub async fn monitor_leader(node: Arc<Node>, hub: Arc<Hub>, leader_lost: channel::Sender<bool>) {
+pub(crate) async fn monitor_leader(node: Arc<Node>, hub: Arc<Hub>, leader_lost: channel::Sender<bool>) {
     let grace_period: Duration = node.election_timeout() * GRACE_ELECTION_TIMEOUTS;
     let mut leadership = node.watch_leadership();
     loop {

@@ -21,7 +21,7 @@ use crate::api::grpc::limits::request_size::GRPC_STATUS;
 use crate::api::middleware::slow_log::RequestStats;
 
 /// Size of the gRPC message prefix: a compression flag and a 4-byte length.
-pub const PREFIX_BYTES: usize = 5;
+pub(crate) const PREFIX_BYTES: usize = 5;
 
 /// The result of a successful call.
 pub trait IntoBody: Sized {

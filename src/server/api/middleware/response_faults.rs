@@ -17,7 +17,7 @@ use crate::api::router::ResponseFuture;
 
 /// Selects the faults that apply to a call.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum CallKind {
+pub(crate) enum CallKind {
     /// A watch stream. Each message is delayed, and the stream can be disconnected.
     Watch,
     /// Another stream that stays open. Each message is delayed.
@@ -28,7 +28,7 @@ pub enum CallKind {
 
 impl CallKind {
     /// Classifies a gRPC method.
-    pub fn of(path: &str) -> Self {
+    pub(crate) fn of(path: &str) -> Self {
         match path {
             "/etcdserverpb.Watch/Watch" => Self::Watch,
             "/etcdserverpb.Lease/LeaseKeepAlive" | "/v3electionpb.Election/Observe" => Self::OpenEnded,
@@ -38,7 +38,7 @@ impl CallKind {
 }
 
 /// Applies a member's faults to a call that has not been polled yet.
-pub fn apply(faults: Arc<Faults>, kind: CallKind, call: ResponseFuture) -> ResponseFuture {
+pub(crate) fn apply(faults: Arc<Faults>, kind: CallKind, call: ResponseFuture) -> ResponseFuture {
     Box::pin(async move {
         let disconnect = if kind == CallKind::Watch { Some(connect_watch(&faults).await) } else { None };
         let response = call.await;

@@ -23,7 +23,7 @@ use super::traces::Tracer;
 use crate::api::router::format_remote_addr;
 
 /// Times calls and reports the slow ones.
-pub struct SlowLog {
+pub(crate) struct SlowLog {
     /// The member's clock.
     pub clock: Clock,
     /// `--warning-unary-request-duration`.
@@ -45,19 +45,19 @@ pub struct RequestStats {
     /// The encoded request.
     pub request: Bytes,
     /// Number of operations, as etcd counts them.
-    pub request_count: i64,
+    pub(crate) request_count: i64,
     /// Number of keys matched or deleted.
-    pub response_count: i64,
+    pub(crate) response_count: i64,
     /// Encoded size of the response.
-    pub response_bytes: usize,
+    pub(crate) response_bytes: usize,
 }
 
 /// The outcome of a call.
-pub struct FinishedCall<'a> {
+pub(crate) struct FinishedCall<'a> {
     /// The gRPC method path.
     pub method: &'a str,
     /// The client's address.
-    pub remote_addr: Option<SocketAddr>,
+    pub(crate) remote_addr: Option<SocketAddr>,
     /// The final status code.
     pub code: Code,
     /// Duration of the call.
@@ -76,7 +76,7 @@ impl FinishedCall<'_> {
 
 impl SlowLog {
     /// Creates a log for calls slower than `threshold`.
-    pub fn new(clock: Clock, threshold: Duration) -> Self {
+    pub(crate) fn new(clock: Clock, threshold: Duration) -> Self {
         Self {
             clock,
             threshold,
@@ -88,18 +88,18 @@ impl SlowLog {
     }
 
     /// Returns true if a call of this duration qualifies for a log line.
-    pub fn should_log(&self, elapsed: Duration) -> bool {
+    pub(crate) fn should_log(&self, elapsed: Duration) -> bool {
         elapsed > self.threshold || tracing::enabled!(Level::DEBUG)
     }
 
     /// Returns true if [`Self::record`] would use the [`RequestStats`] of a call of this duration.
-    pub fn needs_stats(&self, elapsed: Duration, now: Duration) -> bool {
+    pub(crate) fn needs_stats(&self, elapsed: Duration, now: Duration) -> bool {
         self.should_log(elapsed) || self.slowest.as_ref().is_some_and(|slowest| slowest.qualifies(elapsed, now))
     }
 
     /// Records a call that has just finished in the list of slowest calls and in the log, if it
     /// qualifies.
-    pub fn record(&self, call: &FinishedCall<'_>, now: Duration) {
+    pub(crate) fn record(&self, call: &FinishedCall<'_>, now: Duration) {
         if let Some(slowest) = self.slowest.as_ref().filter(|slowest| slowest.qualifies(call.elapsed, now)) {
             let slow = SlowCall {
                 elapsed: call.elapsed,
@@ -154,7 +154,7 @@ impl SlowLog {
 }
 
 /// Formats Unix nanoseconds as in the log: RFC 3339 in UTC, with microseconds.
-pub fn format_timestamp(unix_nanos: i128) -> String {
+pub(crate) fn format_timestamp(unix_nanos: i128) -> String {
     let Ok(time) = OffsetDateTime::from_unix_timestamp_nanos(unix_nanos) else { return String::new() };
     let (date, clock) = (time.date(), time.time());
     format!(

@@ -15,7 +15,7 @@ const WINDOW_SECONDS: u64 = 60;
 
 /// The slowest recent calls.
 #[derive(Default)]
-pub struct SlowestCalls {
+pub(crate) struct SlowestCalls {
     /// The current minute on the member's clock.
     minute: AtomicU64,
     /// Duration of the fastest call retained this minute, or 0 until the list is full.
@@ -26,21 +26,21 @@ pub struct SlowestCalls {
 
 /// An entry in [`SlowestCalls`].
 #[derive(Clone, Debug)]
-pub struct SlowCall {
+pub(crate) struct SlowCall {
     /// Duration of the call.
     pub elapsed: Duration,
     /// Completion time.
-    pub ended_unix_millis: u64,
+    pub(crate) ended_unix_millis: u64,
     /// The gRPC method path.
     pub method: String,
     /// The client's address.
-    pub remote_addr: Option<SocketAddr>,
+    pub(crate) remote_addr: Option<SocketAddr>,
     /// The final status code.
     pub code: Code,
     /// The request with its values redacted, or empty if it was not captured.
-    pub request_summary: String,
+    pub(crate) request_summary: String,
     /// Size of the response, or 0 if unknown.
-    pub response_bytes: usize,
+    pub(crate) response_bytes: usize,
 }
 
 fn nanos(elapsed: Duration) -> u64 {
@@ -49,13 +49,13 @@ fn nanos(elapsed: Duration) -> u64 {
 
 impl SlowestCalls {
     /// Returns true if a call that finishes at `now` belongs in the list.
-    pub fn qualifies(&self, elapsed: Duration, now: Duration) -> bool {
+    pub(crate) fn qualifies(&self, elapsed: Duration, now: Duration) -> bool {
         nanos(elapsed) > self.threshold_nanos.load(Relaxed)
             || now.as_secs() / WINDOW_SECONDS != self.minute.load(Relaxed)
     }
 
     /// Adds a call that finished at `now`.
-    pub fn add(&self, slow: SlowCall, now: Duration) {
+    pub(crate) fn add(&self, slow: SlowCall, now: Duration) {
         let mut windows = self.windows.lock();
         self.rotate(&mut windows, now);
         let calls = &mut windows[0];
@@ -66,7 +66,7 @@ impl SlowestCalls {
     }
 
     /// Returns the top calls of both minutes, slowest first.
-    pub fn list(&self, now: Duration) -> Vec<SlowCall> {
+    pub(crate) fn list(&self, now: Duration) -> Vec<SlowCall> {
         let mut windows = self.windows.lock();
         self.rotate(&mut windows, now);
         let mut all = windows.concat();

@@ -35,7 +35,7 @@ const SPAN_KIND_SERVER: i32 = 2;
 const STATUS_CODE_ERROR: i32 = 2;
 
 /// Begins and ends spans.
-pub struct Tracer {
+pub(crate) struct Tracer {
     clock: Clock,
     samples_per_million: u64,
     queue: mpsc::Sender<pb::Span>,
@@ -43,28 +43,28 @@ pub struct Tracer {
 
 /// Identifies the span of a sampled call in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SpanContext {
+pub(crate) struct SpanContext {
     trace_id: [u8; 16],
     span_id: [u8; 8],
     parent: Option<[u8; 8]>,
 }
 
 /// Sends spans to the collector.
-pub struct Exporter {
+pub(crate) struct Exporter {
     queue: mpsc::Receiver<pb::Span>,
     config: DistributedTracing,
 }
 
 impl Tracer {
     /// Creates a tracer and its exporter, which the caller must run.
-    pub fn new(config: &DistributedTracing, clock: Clock) -> (Self, Exporter) {
+    pub(crate) fn new(config: &DistributedTracing, clock: Clock) -> (Self, Exporter) {
         let (sender, queue) = mpsc::channel(QUEUED_SPANS_MAX);
         let samples_per_million = u64::from(config.samples_per_million);
         (Self { clock, samples_per_million, queue: sender }, Exporter { queue, config: config.clone() })
     }
 
     /// Begins a span for a call, or returns `None` if the call is not sampled.
-    pub fn begin(&self, headers: &HeaderMap) -> Option<SpanContext> {
+    pub(crate) fn begin(&self, headers: &HeaderMap) -> Option<SpanContext> {
         let parent = headers.get(TRACEPARENT).and_then(|value| parse_traceparent(value.to_str().ok()?));
         let (trace_id, parent) = match parent {
             Some((_, _, false)) => return None,
@@ -82,7 +82,7 @@ impl Tracer {
     }
 
     /// Ends a span and queues it for export. Drops it if the queue is full.
-    pub fn end(&self, context: SpanContext, path: &str, code: Code, elapsed: Duration) {
+    pub(crate) fn end(&self, context: SpanContext, path: &str, code: Code, elapsed: Duration) {
         let end = u64::try_from(self.clock.unix_time().as_nanos()).unwrap_or(u64::MAX);
         let name = path.trim_start_matches('/');
         let (service, method) = name.rsplit_once('/').unwrap_or((name, ""));
@@ -133,7 +133,7 @@ impl Exporter {
     }
 
     /// Exports finished spans until the task is dropped.
-    pub async fn run(mut self) -> ! {
+    pub(crate) async fn run(mut self) -> ! {
         let DistributedTracing { address, service_name, instance_id, .. } = &self.config.clone();
         tracing::debug!(
             address,

@@ -28,7 +28,7 @@ const SMALL_FRAME_BYTES: usize = 4 << 10;
 const COALESCED_BYTES: usize = 4 * SMALL_FRAME_BYTES;
 
 /// The result of [`read`].
-pub enum UnaryRequest<Q, B: http_body::Body> {
+pub(crate) enum UnaryRequest<Q, B: http_body::Body> {
     /// The decoded message and its encoding.
     Message(Q, Bytes),
     /// The request needs tonic's general path.
@@ -36,7 +36,7 @@ pub enum UnaryRequest<Q, B: http_body::Body> {
 }
 
 /// Reads a body that should hold one message of at most `bytes_max` bytes.
-pub async fn read<Q, B>(body: &mut B, bytes_max: usize) -> UnaryRequest<Q, B>
+pub(crate) async fn read<Q, B>(body: &mut B, bytes_max: usize) -> UnaryRequest<Q, B>
 where
     Q: Message + Default,
     B: http_body::Body<Data = Bytes> + Unpin,
@@ -94,7 +94,7 @@ where
 ///
 /// # Errors
 /// Fails if the request is missing, malformed or larger than `bytes_max`.
-pub async fn read_with_tonic<Q: Message + Default + 'static>(
+pub(crate) async fn read_with_tonic<Q: Message + Default + 'static>(
     body: Body,
     bytes_max: usize,
 ) -> Result<(Q, Streaming<Q>), Status> {
@@ -112,7 +112,7 @@ fn flush_small<E>(frames: &mut VecDeque<Result<Frame<Bytes>, E>>, small: &mut By
 }
 
 /// Frames already consumed from a body.
-pub struct BufferedFrames<B: http_body::Body> {
+pub(crate) struct BufferedFrames<B: http_body::Body> {
     frames: VecDeque<Result<Frame<B::Data>, B::Error>>,
     /// The body had no frame at all.
     is_end: bool,
@@ -120,7 +120,7 @@ pub struct BufferedFrames<B: http_body::Body> {
 
 impl<B: http_body::Body> BufferedFrames<B> {
     /// Reconstructs the original body from these frames and its unread `rest`.
-    pub fn chain(self, rest: B) -> ReplayBody<B> {
+    pub(crate) fn chain(self, rest: B) -> ReplayBody<B> {
         ReplayBody { frames: self.frames, rest, is_end: self.is_end }
     }
 }
@@ -146,7 +146,7 @@ fn single_message(data: &Bytes, bytes_max: usize) -> Option<Bytes> {
 
 /// Builds a unary response: headers, message and trailers, or a trailers-only response for an
 /// error.
-pub fn respond(response: Result<impl IntoBody, Status>) -> Response<Body> {
+pub(crate) fn respond(response: Result<impl IntoBody, Status>) -> Response<Body> {
     match response.and_then(IntoBody::into_body) {
         Ok(body) => {
             let mut response = Response::new(body);
@@ -158,7 +158,7 @@ pub fn respond(response: Result<impl IntoBody, Status>) -> Response<Body> {
 }
 
 /// A body that replays buffered frames and then continues with the original body.
-pub struct ReplayBody<B: http_body::Body> {
+pub(crate) struct ReplayBody<B: http_body::Body> {
     frames: VecDeque<Result<Frame<B::Data>, B::Error>>,
     rest: B,
     /// True once the original body is exhausted.

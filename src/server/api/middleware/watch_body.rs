@@ -26,7 +26,7 @@ const CACHED_BYTES_MAX: usize = 1 << 20;
 
 /// Encodes responses for all of a server's watch streams, with a one-entry cache.
 #[derive(Default)]
-pub struct WatchEncoder {
+pub(crate) struct WatchEncoder {
     /// The last single-event response and its encoding. Under contention, streams bypass the cache
     /// instead of waiting.
     last: Mutex<Option<(pb::WatchResponse, Bytes)>>,
@@ -108,7 +108,7 @@ fn has_same_encoding(left: &pb::WatchResponse, right: &pb::WatchResponse) -> boo
 }
 
 /// Response body of a Watch stream.
-pub struct WatchBody<S> {
+pub(crate) struct WatchBody<S> {
     stream: WatchStream<S>,
     encoder: Arc<WatchEncoder>,
     budget: ResponseBudget,
@@ -124,7 +124,7 @@ where
     S: Stream<Item = Result<pb::WatchRequest, Status>> + Send + Unpin + 'static,
 {
     /// Creates a body that sends the stream's responses and then its status.
-    pub fn body(stream: WatchStream<S>, encoder: Arc<WatchEncoder>, budget: ResponseBudget) -> Body {
+    pub(crate) fn body(stream: WatchStream<S>, encoder: Arc<WatchEncoder>, budget: ResponseBudget) -> Body {
         Body::new(Self { stream, encoder, budget, missing_bytes: 0, final_status: None, is_finished: false })
     }
 }
@@ -203,7 +203,7 @@ where
 }
 
 /// Converts a status to gRPC trailers.
-pub fn trailers(status: &Status) -> HeaderMap {
+pub(crate) fn trailers(status: &Status) -> HeaderMap {
     let (parts, _) = status.clone().into_http::<Body>().into_parts();
     let mut trailers = parts.headers;
     trailers.remove(http::header::CONTENT_TYPE);

@@ -33,13 +33,13 @@ const BLOCKING_METHODS: [&str; 2] = ["/v3lockpb.Lock/Lock", "/v3electionpb.Elect
 /// Tracks a call in flight. A call that is dropped before it finishes is recorded as cancelled.
 pub(super) struct Call {
     pub method: Arc<GrpcMethod>,
-    pub slow_log: Arc<SlowLog>,
+    pub(crate) slow_log: Arc<SlowLog>,
     pub started: Duration,
-    pub is_streaming: bool,
+    pub(crate) is_streaming: bool,
     /// Set for a stream that must end when the leader is lost.
-    pub leader_lost: Option<channel::Receiver<bool>>,
-    pub grpc_headers: GrpcHeaders,
-    pub remote_addr: Option<SocketAddr>,
+    pub(crate) leader_lost: Option<channel::Receiver<bool>>,
+    pub(crate) grpc_headers: GrpcHeaders,
+    pub(crate) remote_addr: Option<SocketAddr>,
     /// Set if the call is sampled for tracing.
     pub trace: Option<Box<SpanContext>>,
     /// Set if the slow log needs the request's details.
@@ -63,7 +63,7 @@ impl Call {
     }
 
     /// Records the outcome.
-    pub fn finish(&mut self, code: Code) {
+    pub(crate) fn finish(&mut self, code: Code) {
         self.is_finished = true;
         let now = self.slow_log.clock.now();
         let elapsed = now.saturating_sub(self.started);

@@ -83,18 +83,18 @@ const STREAMING_METHODS: [&str; 6] = [
 pub(super) struct ClientServices {
     pub node: Arc<Node>,
     pub metrics: Arc<Metrics>,
-    pub slow_log: Arc<SlowLog>,
-    pub rate_limiter: RateLimiter,
+    pub(crate) slow_log: Arc<SlowLog>,
+    pub(crate) rate_limiter: RateLimiter,
     /// True once the member has had no leader for long enough to end `hasleader` streams.
-    pub leader_lost: channel::Receiver<bool>,
+    pub(crate) leader_lost: channel::Receiver<bool>,
     pub kv: Arc<grpc::kv::Kv>,
     pub message_bytes_max: usize,
-    pub request_budget: RequestBudget,
+    pub(crate) request_budget: RequestBudget,
     pub watch: grpc::watch::WatchService,
-    pub watch_encoder: Arc<watch_body::WatchEncoder>,
+    pub(crate) watch_encoder: Arc<watch_body::WatchEncoder>,
     pub lease: pb::lease_server::LeaseServer<grpc::lease::Lease>,
     /// The Lease service without tonic's wrapper, for direct calls.
-    pub lease_direct: grpc::lease::Lease,
+    pub(crate) lease_direct: grpc::lease::Lease,
     pub cluster: pb::cluster_server::ClusterServer<grpc::cluster::Cluster>,
     pub maintenance: pb::maintenance_server::MaintenanceServer<grpc::maintenance::Maintenance>,
     pub auth: pb::auth_server::AuthServer<grpc::auth::Auth>,
@@ -104,8 +104,8 @@ pub(super) struct ClientServices {
     pub election: ElectionServer<grpc::election::Election>,
     pub health: HealthServer<grpc::health::Health>,
     /// Serves `List`, which the generated health service lacks.
-    pub health_direct: grpc::health::Health,
-    pub reflection: Box<dyn Fn(Request<Body>) -> ResponseFuture + Send + Sync>,
+    pub(crate) health_direct: grpc::health::Health,
+    pub(crate) reflection: Box<dyn Fn(Request<Body>) -> ResponseFuture + Send + Sync>,
 }
 
 impl GrpcHandler for ClientServices {
@@ -316,7 +316,7 @@ impl ClientServices {
     }
 
     /// Admits a call and starts tracking it. Returns `None` for reflection, which has no metrics.
-    pub fn begin_call<B>(
+    pub(crate) fn begin_call<B>(
         &self,
         request: &Request<B>,
         grpc_headers: GrpcHeaders,

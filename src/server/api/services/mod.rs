@@ -10,6 +10,13 @@ use std::io;
 use std::sync::Arc;
 
 use ::http::Request;
+use kelson_base::config::Config;
+use kelson_base::memory_budget;
+use kelson_base::proto::etcdserverpb as pb;
+use kelson_base::proto::v3electionpb::election_server::ElectionServer;
+use kelson_base::proto::v3lockpb::lock_server::LockServer;
+use kelson_base::task::{self, Task};
+use kelson_store::persist::snapshot::ClientSnapshot;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch as channel;
@@ -42,13 +49,6 @@ use crate::raft::metrics::Meter;
 use crate::raft::transport::MESSAGE_BYTES_MAX;
 use call::serve;
 use client::ClientServices;
-use kelson_base::config::Config;
-use kelson_base::memory_budget;
-use kelson_base::proto::etcdserverpb as pb;
-use kelson_base::proto::v3electionpb::election_server::ElectionServer;
-use kelson_base::proto::v3lockpb::lock_server::LockServer;
-use kelson_base::task::{self, Task};
-use kelson_store::persist::snapshot::ClientSnapshot;
 use peer::PeerServices;
 
 /// The request budget always fits at least this many requests of the maximum size.
@@ -196,47 +196,47 @@ impl Services {
     }
 
     /// Returns the probe behind the health endpoints.
-    pub fn probe(&self) -> &probe::NodeProbe {
+    pub(crate) fn probe(&self) -> &probe::NodeProbe {
         &self.probe
     }
 
     /// Returns the memory budget that client connections charge.
-    pub fn request_budget(&self) -> RequestBudget {
+    pub(crate) fn request_budget(&self) -> RequestBudget {
         self.grpc.request_budget.clone()
     }
 
     /// Returns the per-connection statistics, if the status page is enabled.
-    pub fn conn_stats(&self) -> Option<Arc<ConnStats>> {
+    pub(crate) fn conn_stats(&self) -> Option<Arc<ConnStats>> {
         self.client_http.admin.conn_stats.clone()
     }
 
     /// Returns the gRPC handler for client listeners.
-    pub fn client_grpc(&self) -> Arc<dyn GrpcHandler> {
+    pub(crate) fn client_grpc(&self) -> Arc<dyn GrpcHandler> {
         self.grpc.clone()
     }
 
     /// Returns the gRPC handler for peer listeners.
-    pub fn peer_grpc(&self) -> Arc<dyn GrpcHandler> {
+    pub(crate) fn peer_grpc(&self) -> Arc<dyn GrpcHandler> {
         self.peer.clone()
     }
 
     /// Returns the HTTP handler for client listeners, including the JSON gateway.
-    pub fn client_http(&self) -> Arc<dyn HttpHandler> {
+    pub(crate) fn client_http(&self) -> Arc<dyn HttpHandler> {
         Arc::new(self.client_http.clone())
     }
 
     /// Returns the HTTP handler for `--listen-metrics-urls`.
-    pub fn metrics_http(&self) -> Arc<dyn HttpHandler> {
+    pub(crate) fn metrics_http(&self) -> Arc<dyn HttpHandler> {
         Arc::new(self.metrics_http.clone())
     }
 
     /// Returns the HTTP handler for `--listen-peer-urls`.
-    pub fn peer_http(&self) -> Arc<dyn HttpHandler> {
+    pub(crate) fn peer_http(&self) -> Arc<dyn HttpHandler> {
         Arc::new(self.peer_http.clone())
     }
 
     /// Marks the member as not serving and aborts the background tasks.
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.serving.send_replace(false);
         for task in std::mem::take(&mut *self.tasks.lock()) {
             task.abort();

@@ -46,10 +46,10 @@ const METADATA_ENDPOINTS: [&str; 6] = [
 
 /// Creates the HTTP clients of one store and of its credential provider.
 #[derive(Debug)]
-pub struct Connector {
+pub(crate) struct Connector {
     router: Router,
     /// Signs redirected S3 requests.
-    pub signer: Signer,
+    pub(crate) signer: Signer,
 }
 
 impl Connector {
@@ -57,7 +57,7 @@ impl Connector {
     ///
     /// # Errors
     /// Names the CA or proxy variable that is invalid.
-    pub fn new(env: &Environment, prefix: &str, trust: &BucketTrust) -> Result<Self, String> {
+    pub(crate) fn new(env: &Environment, prefix: &str, trust: &BucketTrust) -> Result<Self, String> {
         let tls = ClientConfig::builder_with_provider(Arc::new(crate::tls::default_provider()))
             .with_safe_default_protocol_versions()
             .map_err(|error| describe(&error))?

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 
 /// Variables by name. It has no `Debug`, because the values include secrets.
-pub struct Environment(BTreeMap<String, String>);
+pub(crate) struct Environment(BTreeMap<String, String>);
 
 impl<N: Into<String>, V: Into<String>> FromIterator<(N, V)> for Environment {
     fn from_iter<T: IntoIterator<Item = (N, V)>>(variables: T) -> Self {
@@ -15,7 +15,7 @@ impl<N: Into<String>, V: Into<String>> FromIterator<(N, V)> for Environment {
 
 impl Environment {
     /// Copies the environment of this process.
-    pub fn of_process() -> Self {
+    pub(crate) fn of_process() -> Self {
         std::env::vars_os().map(|(name, value)| (name.display().to_string(), value.display().to_string())).collect()
     }
 
@@ -23,7 +23,7 @@ impl Environment {
     ///
     /// # Errors
     /// Names the variable and the character, but not the value.
-    pub fn check_characters(&self, prefix: &str) -> Result<(), String> {
+    pub(crate) fn check_characters(&self, prefix: &str) -> Result<(), String> {
         for (raw_name, value) in &self.0 {
             let name = raw_name.trim_start_matches('\u{feff}');
             let is_quoted = ['"', '\''].iter().any(|&quote| value.starts_with(quote) && value.ends_with(quote));
@@ -40,22 +40,22 @@ impl Environment {
     }
 
     /// The value of a variable, unless it is unset or empty.
-    pub fn get(&self, name: &str) -> Option<&str> {
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str).filter(|value| !value.is_empty())
     }
 
     /// True for a variable that has a non-empty value.
-    pub fn has(&self, name: &str) -> bool {
+    pub(crate) fn has(&self, name: &str) -> bool {
         self.get(name).is_some()
     }
 
     /// True for a variable that is set to the empty string.
-    pub fn is_blank(&self, name: &str) -> bool {
+    pub(crate) fn is_blank(&self, name: &str) -> bool {
         self.0.get(name).is_some_and(String::is_empty)
     }
 
     /// True for a boolean variable that is on, in any spelling that `object_store` accepts.
-    pub fn is_on(&self, name: &str) -> bool {
+    pub(crate) fn is_on(&self, name: &str) -> bool {
         self.get(name).is_some_and(|value| ["1", "true", "on", "yes", "y"].contains(&&*value.to_ascii_lowercase()))
     }
 
@@ -63,7 +63,7 @@ impl Environment {
     ///
     /// # Errors
     /// If `name` already has a different value.
-    pub fn derive(&mut self, name: &str, value: &str, origin: &str) -> Result<(), String> {
+    pub(crate) fn derive(&mut self, name: &str, value: &str, origin: &str) -> Result<(), String> {
         if self.get(name).is_some_and(|existing| existing != value) {
             return Err(format!("{origin} conflicts with {name}: unset one of them"));
         }
@@ -75,7 +75,7 @@ impl Environment {
     ///
     /// # Errors
     /// If the values differ.
-    pub fn alias(&mut self, name: &str, aliases: &[&str]) -> Result<(), String> {
+    pub(crate) fn alias(&mut self, name: &str, aliases: &[&str]) -> Result<(), String> {
         for alias in aliases {
             if let Some(value) = self.get(alias).map(str::to_owned) {
                 self.derive(name, &value, alias)?;
@@ -85,7 +85,7 @@ impl Environment {
     }
 
     /// The variables that start with `prefix` and are configuration keys of `object_store`.
-    pub fn settings<K: FromStr>(&self, prefix: &str) -> impl Iterator<Item = (K, &str)> {
+    pub(crate) fn settings<K: FromStr>(&self, prefix: &str) -> impl Iterator<Item = (K, &str)> {
         let matching = self.0.iter().filter(move |(name, value)| name.starts_with(prefix) && !value.is_empty());
         matching.filter_map(|(name, value)| Some((name.to_ascii_lowercase().parse().ok()?, value.as_str())))
     }

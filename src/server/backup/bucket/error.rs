@@ -12,22 +12,22 @@ const MESSAGE_CHARS_MAX: usize = 1500;
 /// `RequestTimeout` with status 400.
 const OUTAGE_TEXTS: [&str; 2] = [STALLED, "<Code>RequestTimeout<"];
 /// The start of the message for a request that has stopped making progress.
-pub const STALLED: &str = "timed out: no progress";
+pub(crate) const STALLED: &str = "timed out: no progress";
 
 /// An error that `object_store` does not retry.
-pub fn permanent(cause: impl Into<Box<dyn Error + Send + Sync>>) -> HttpError {
+pub(crate) fn permanent(cause: impl Into<Box<dyn Error + Send + Sync>>) -> HttpError {
     HttpError::new_boxed(HttpErrorKind::Unknown, cause.into())
 }
 
 /// An error that `object_store` retries if the request was not sent or is idempotent.
-pub fn transient(error: reqwest::Error) -> HttpError {
+pub(crate) fn transient(error: reqwest::Error) -> HttpError {
     let kind = if error.is_connect() { HttpErrorKind::Connect } else { HttpErrorKind::Interrupted };
     // The URL may hold a SAS token.
     HttpError::new(kind, error.without_url())
 }
 
 /// Returns `NotFound` for a missing object, `ResourceBusy` for an outage, and otherwise `Other`.
-pub fn kind(error: &object_store::Error) -> ErrorKind {
+pub(crate) fn kind(error: &object_store::Error) -> ErrorKind {
     if matches!(error, object_store::Error::NotFound { .. }) {
         return ErrorKind::NotFound;
     }
@@ -45,7 +45,7 @@ pub fn kind(error: &object_store::Error) -> ErrorKind {
 }
 
 /// Formats an error and its chain of causes as one line of printable text.
-pub fn describe(error: &dyn Error) -> String {
+pub(crate) fn describe(error: &dyn Error) -> String {
     let mut text = error.to_string();
     for cause in std::iter::successors(error.source(), |&cause| cause.source()).map(ToString::to_string) {
         // Some errors already quote their source.

@@ -22,7 +22,7 @@ const PAGE_BYTES_MAX: usize = 64 << 20;
 ///
 /// # Errors
 /// If a page cannot be read.
-pub async fn list(store: &dyn PaginatedListStore, prefix: &Path) -> object_store::Result<Vec<ObjectInfo>> {
+pub(crate) async fn list(store: &dyn PaginatedListStore, prefix: &Path) -> object_store::Result<Vec<ObjectInfo>> {
     let root = if prefix.as_ref().is_empty() { String::new() } else { format!("{prefix}/") };
     let mut timelines = BTreeSet::new();
     for_each_page(store, &root, |page| {
@@ -74,7 +74,7 @@ struct IsListing;
 /// `object_store` rejects a whole page, continuation token included, for one legal key such as
 /// `a//b` or `./a`. A delimiter does not help, because it also rejects the prefix `./`.
 #[derive(Debug)]
-pub struct ListingFilter {
+pub(crate) struct ListingFilter {
     /// The next layer.
     pub inner: HttpClient,
 }

@@ -38,7 +38,7 @@ use super::store::{BackupStore, ObjectInfo, READ_BACK_MISMATCH};
 const FAILED_UPLOADS_MAX: usize = 8;
 
 /// A backup store under a prefix of an object store bucket.
-pub struct Bucket {
+pub(crate) struct Bucket {
     /// The URL as configured.
     url: String,
     store: Arc<dyn Store>,
@@ -69,7 +69,7 @@ impl fmt::Debug for Bucket {
 ///
 /// # Errors
 /// Fails if the URL or the environment's settings are invalid.
-pub fn open(url: &str) -> Result<Arc<dyn BackupStore>, String> {
+pub(crate) fn open(url: &str) -> Result<Arc<dyn BackupStore>, String> {
     let with_url = |error: &dyn fmt::Display| format!("{url}: {error}");
     let (scheme, rest) = url.split_once("://").ok_or_else(|| with_url(&"not a valid URL"))?;
     let prefix = rest.split_once('/').map_or("", |(_, prefix)| prefix.trim_matches('/'));

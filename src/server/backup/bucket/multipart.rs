@@ -22,11 +22,11 @@ const PARTS_TARGET: u64 = 1000;
 /// S3 allows 10,000 parts. The margin covers the overhead of encryption.
 const PARTS_MAX: u64 = 9000;
 /// The delays between the attempts of one request for a base backup: two minutes in all.
-pub const BASE_RETRIES: ExponentialBuilder =
+pub(crate) const BASE_RETRIES: ExponentialBuilder =
     backoff::doubling(Duration::from_secs(1), Duration::from_secs(30)).with_max_times(8);
 
 /// Repeats `request` after each of `delays` while it fails with a transient error.
-pub fn retry<T>(delays: ExponentialBuilder, request: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+pub(crate) fn retry<T>(delays: ExponentialBuilder, request: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     let log = |error: &io::Error, delay| tracing::info!(%error, ?delay, "backup: a request for a base backup failed; retrying");
     request.retry(delays).sleep(std::thread::sleep).when(is_transient).notify(log).call()
 }

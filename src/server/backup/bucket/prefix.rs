@@ -15,7 +15,7 @@ use super::listing;
 use crate::backup::store::ObjectInfo;
 
 /// A prefix in both spellings, which are usually equal.
-pub struct Prefix {
+pub(crate) struct Prefix {
     typed: Path,
     encoded: Path,
     /// The timelines that a listing has shown under `encoded`.
@@ -26,14 +26,14 @@ pub struct Prefix {
 
 impl Prefix {
     /// Creates a prefix from the path of a URL.
-    pub fn new(text: &str) -> Self {
+    pub(crate) fn new(text: &str) -> Self {
         // `.`, `..` and control characters cannot be sent as typed.
         let typed = text.split('/').map(|part| PathPart::parse(part).unwrap_or_else(|_| part.into())).collect();
         Self { typed, encoded: text.into(), encoded_timelines: Mutex::default(), is_typed_denied: false.into() }
     }
 
     /// Returns the path of an object. The store must have been listed before.
-    pub fn locate(&self, name: &str) -> Path {
+    pub(crate) fn locate(&self, name: &str) -> Path {
         let is_encoded =
             self.is_typed_denied.load(Ordering::Relaxed) || self.encoded_timelines.lock().contains(timeline_of(name));
         let root = if is_encoded { &self.encoded } else { &self.typed };
@@ -44,7 +44,7 @@ impl Prefix {
     ///
     /// # Errors
     /// Fails if a listing fails, unless a policy denies that spelling and allows the other.
-    pub async fn list(&self, store: &dyn PaginatedListStore) -> object_store::Result<Vec<ObjectInfo>> {
+    pub(crate) async fn list(&self, store: &dyn PaginatedListStore) -> object_store::Result<Vec<ObjectInfo>> {
         let typed = listing::list(store, &self.typed).await;
         if self.typed == self.encoded {
             return typed;

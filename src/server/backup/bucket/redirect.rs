@@ -15,11 +15,11 @@ const REDIRECTS_MAX: usize = 10;
 
 /// An HTTP layer that follows up to `REDIRECTS_MAX` redirects.
 #[derive(Debug)]
-pub struct Redirects {
+pub(crate) struct Redirects {
     /// The next layer.
     pub inner: HttpClient,
     /// Signs redirected S3 requests.
-    pub signer: Signer,
+    pub(crate) signer: Signer,
 }
 
 #[tonic::async_trait]
@@ -59,11 +59,11 @@ fn shares_credentials(from: &str, to: &str) -> bool {
 
 /// The credentials of an S3 store. The reference is weak, because the provider owns an HTTP client.
 #[derive(Clone, Debug, Default)]
-pub struct Signer(Arc<OnceLock<Weak<dyn CredentialProvider<Credential = AwsCredential>>>>);
+pub(crate) struct Signer(Arc<OnceLock<Weak<dyn CredentialProvider<Credential = AwsCredential>>>>);
 
 impl Signer {
     /// Supplies the credentials, which exist only after the store has been built.
-    pub fn attach(&self, provider: &AwsCredentialProvider) {
+    pub(crate) fn attach(&self, provider: &AwsCredentialProvider) {
         self.0.get_or_init(|| Arc::downgrade(provider));
     }
 

@@ -22,7 +22,7 @@ const BUFFERED_BYTES_PER_TIMEOUT: f64 = (2 << 20) as f64;
 ///
 /// # Errors
 /// If `send` fails, or nothing is sent or received for `timeout`. The response body fails likewise.
-pub async fn guard<F>(
+pub(crate) async fn guard<F>(
     body: Bytes,
     timeout: Duration,
     send: impl FnOnce(reqwest::Body) -> F,

@@ -20,14 +20,14 @@ use super::error::describe;
 const RETRIES: usize = 3;
 
 /// An object store that can be listed page by page and written part by part.
-pub trait Store: ObjectStore + PaginatedListStore + MultipartStore {}
+pub(crate) trait Store: ObjectStore + PaginatedListStore + MultipartStore {}
 impl<T: ObjectStore + PaginatedListStore + MultipartStore> Store for T {}
 
 /// Builds a client without contacting the store.
 ///
 /// # Errors
 /// If the URL or a variable is invalid.
-pub fn build(scheme: &str, url: &str, mut env: Environment) -> Result<(Arc<dyn Store>, Identity), String> {
+pub(crate) fn build(scheme: &str, url: &str, mut env: Environment) -> Result<(Arc<dyn Store>, Identity), String> {
     // A time limit would deny retries to exactly those transfers that are slow.
     let retry = RetryConfig { max_retries: RETRIES, retry_timeout: Duration::MAX, ..RetryConfig::default() };
     // Plain HTTP is used only if the operator configures an `http://` endpoint.

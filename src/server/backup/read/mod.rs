@@ -14,9 +14,9 @@ use std::io;
 use std::path::Path;
 
 pub use self::error::{ReadError, is_transient};
-pub use self::retry::{OnRetry, RETRY_TIMEOUT};
+pub(crate) use self::retry::{OnRetry, RETRY_TIMEOUT};
 pub use self::store::RetryingStore;
-pub use self::workspace::{OnProgress, Phase, Workspace};
+pub use self::workspace::{Phase, Workspace};
 use kelson_base::chunk_reader::read_chunk;
 use kelson_store::persist::applied_state::LoadedState;
 use kelson_store::persist::snapshot::bbolt;

@@ -44,7 +44,7 @@ pub(super) struct Prefetcher {
 
 impl Prefetcher {
     /// Starts to download `objects`. Returns `None` if there are none, or if no thread can start.
-    pub fn start(objects: Vec<ObjectInfo>, get: &Get) -> Option<Self> {
+    pub(crate) fn start(objects: Vec<ObjectInfo>, get: &Get) -> Option<Self> {
         let (sender, receiver) = mpsc::sync_channel::<Request>(WINDOW_OBJECTS);
         let receiver = Arc::new(Mutex::new(receiver));
         let spawn = |_| {
@@ -75,7 +75,7 @@ impl Prefetcher {
 
     /// Waits for an object, and discards those before it. Returns `None` if the caller has to
     /// download it.
-    pub fn take(&mut self, name: &str) -> Option<io::Result<Vec<u8>>> {
+    pub(crate) fn take(&mut self, name: &str) -> Option<io::Result<Vec<u8>>> {
         let skipped = self.positions.get(name)?.checked_sub(self.position)?;
         let skipped_requests = skipped.min(self.requested.len());
         self.requested.drain(..skipped_requests);

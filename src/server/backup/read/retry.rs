@@ -12,13 +12,13 @@ use parking_lot::Mutex;
 use super::is_transient;
 
 /// How long a request is repeated.
-pub const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
+pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 const DELAYS: ExponentialBuilder = backoff::doubling(Duration::from_millis(100), Duration::from_secs(5));
 /// The shortest time between two notices, however many requests are in flight.
 const NOTICE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Receives a notice for the operator.
-pub type OnRetry = Box<dyn Fn(&str) + Send + Sync>;
+pub(crate) type OnRetry = Box<dyn Fn(&str) + Send + Sync>;
 
 /// The retry policy of all requests to one store.
 pub(super) struct Retry {
@@ -37,12 +37,12 @@ struct State {
 }
 
 impl Retry {
-    pub fn new(timeout: Duration, on_retry: OnRetry) -> Self {
+    pub(crate) fn new(timeout: Duration, on_retry: OnRetry) -> Self {
         Self { clock: Clock::system(), timeout, on_retry, state: Mutex::default() }
     }
 
     /// Calls `request` until it succeeds, fails permanently or has failed for the timeout.
-    pub fn run<T>(&self, request: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    pub(crate) fn run<T>(&self, request: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         let mut deadline = None;
         let is_worth_repeating = |error: &io::Error| {
             is_transient(error) && self.has_time(*deadline.get_or_insert(self.clock.now() + self.timeout), error)

@@ -24,7 +24,7 @@ pub enum Phase {
 }
 
 /// Receives the finished and the total bytes of a phase.
-pub type OnProgress<'a> = &'a (dyn Fn(Phase, u64, u64) + Sync);
+pub(crate) type OnProgress<'a> = &'a (dyn Fn(Phase, u64, u64) + Sync);
 
 /// Data files for a state, and a directory for downloads.
 pub struct Workspace<'a> {
@@ -40,14 +40,6 @@ impl Workspace<'_> {
     pub fn new(files: Arc<DataFiles>, dir: &Path) -> Self {
         files.limit_cache(CACHE_BYTES);
         Self { files, on_progress: &|_, _, _| (), dir: dir.to_owned() }
-    }
-
-    /// Uses encrypted temporary files in `TMPDIR`.
-    ///
-    /// # Errors
-    /// Fails if that is not writable.
-    pub fn temporary() -> Result<Self, ReadError> {
-        Self::temporary_in(&std::env::temp_dir())
     }
 
     /// Uses encrypted temporary files in `dir`.

@@ -46,13 +46,13 @@ pub(super) struct Checks {
     /// Until this time, a check without new segments covers only the key.
     idle_until: Duration,
     /// False while the chain is a previous leader's, and has not been read yet.
-    pub is_verified: bool,
+    pub(crate) is_verified: bool,
     /// True if the last check was the first to find the chain broken.
     is_suspect: bool,
     /// Time since which every check has found an object unavailable.
     unavailable_since: Option<Duration>,
     /// The reason for which a new base backup is needed.
-    pub breakage: Option<String>,
+    pub(crate) breakage: Option<String>,
     /// A problem that is no reason for a new base backup.
     pub obstacle: Option<String>,
 }

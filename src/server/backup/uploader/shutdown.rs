@@ -24,12 +24,12 @@ pub struct Shutdown(watch::Sender<Phase>);
 impl Shutdown {
     /// Starts to upload the pending writes. Must precede the leadership transfer, after which the
     /// uploader would drop its position.
-    pub fn begin(&self) {
+    pub(crate) fn begin(&self) {
         self.enter(Phase::Stopping);
     }
 
     /// Waits up to `timeout` for the upload of all applied writes, and logs a failure.
-    pub async fn finish(&self, timeout: Duration) {
+    pub(crate) async fn finish(&self, timeout: Duration) {
         self.enter(Phase::Drained);
         if tokio::time::timeout(timeout, self.reached(Phase::Done)).await.is_err() {
             warn_incomplete("the upload did not finish in time");
@@ -37,7 +37,7 @@ impl Shutdown {
     }
 
     /// Returns true after [`Shutdown::begin`].
-    pub fn has_begun(&self) -> bool {
+    pub(crate) fn has_begun(&self) -> bool {
         *self.0.borrow() > Phase::Running
     }
 

@@ -25,7 +25,7 @@ pub(super) struct RestoredCluster {
     pub id: u64,
     pub history: u64,
     /// True if it lists this member under its initial ID, and this member has not served in it.
-    pub awaits_member: bool,
+    pub(crate) awaits_member: bool,
     /// The marks of the restores that it knows of.
     pub marks: Vec<u64>,
 }
@@ -131,7 +131,7 @@ pub(super) struct Chosen {
     pub member_count: usize,
     /// True for the data of the most advanced survivor. Whatever the others have beyond it was never
     /// committed.
-    pub is_survivor: bool,
+    pub(crate) is_survivor: bool,
 }
 
 /// Returns the reasons why `chosen` lacks writes, or may lack some. `backups` is the highest revision in

@@ -42,7 +42,8 @@ use tokio::time::{Instant, sleep};
 
 use self::agreement::{Member, Members, RestoredCluster, Step};
 use self::responder::Responder;
-pub use self::setting::{Setting, Status};
+pub(crate) use self::setting::Setting;
+pub(crate) use self::setting::Status;
 use kelson_base::blocking;
 use kelson_base::config::startup::SURVIVOR;
 use kelson_base::config::{Config, Url};
@@ -75,12 +76,12 @@ const ALREADY_USED: &str = "to restore again, give every member a new --restore-
 ///
 /// # Errors
 /// Fails if the record is unreadable.
-pub fn recorded_marks(config: &Config) -> Result<Vec<u64>, Error> {
+pub(crate) fn recorded_marks(config: &Config) -> Result<Vec<u64>, Error> {
     Ok(config.data_dir.as_ref().map(|dir| lifecycle(config, dir).restores()).transpose()?.unwrap_or_default())
 }
 
 /// Logs that `--restore-from` has been used.
-pub fn log_used_setting() {
+pub(crate) fn log_used_setting() {
     tracing::info!("--restore-from has no effect, because that restore has happened; {ALREADY_USED}");
 }
 
@@ -89,7 +90,7 @@ pub fn log_used_setting() {
 ///
 /// # Errors
 /// Fails on an I/O error, or if the operator has withdrawn the restore in the middle of the swap.
-pub fn resume(config: &Config) -> Result<(), Error> {
+pub(crate) fn resume(config: &Config) -> Result<(), Error> {
     let Some(dir) = config.data_dir.as_ref().map(|dir| lifecycle(config, dir)) else { return Ok(()) };
     dir.discard_staging()?;
     let Some(staged) = dir.uninstalled_member()? else { return Ok(()) };
@@ -105,7 +106,7 @@ pub fn resume(config: &Config) -> Result<(), Error> {
 
 /// Records a restore in the backup location, so that the setting stays without effect after the loss
 /// of every disk. Call this on each start until the restored member has served.
-pub async fn record_in_backups(setting: Setting, backups: &Arc<dyn BackupStore>) {
+pub(crate) async fn record_in_backups(setting: Setting, backups: &Arc<dyn BackupStore>) {
     let backups = backups.clone();
     let put = move || setting.marks().iter().try_for_each(|mark| backups.put(&format!("{MARKS}{mark:016x}"), b"1\n"));
     // The restored cluster must not wait for its backup location, which may be what has failed.
@@ -118,7 +119,7 @@ pub async fn record_in_backups(setting: Setting, backups: &Arc<dyn BackupStore>)
 ///
 /// # Errors
 /// Fails if that is impossible, or if the backup comes from a cluster with other members.
-pub async fn restore_own_backup(config: &Arc<Config>, dir: &Path) -> Result<(), Error> {
+pub(crate) async fn restore_own_backup(config: &Arc<Config>, dir: &Path) -> Result<(), Error> {
     let (config, dir) = (config.clone(), lifecycle(config, dir));
     run_blocking(move || {
         let staging = dir.begin_staging()?;
@@ -134,7 +135,7 @@ pub async fn restore_own_backup(config: &Arc<Config>, dir: &Path) -> Result<(), 
 }
 
 /// One member's part in a restore.
-pub struct Restore {
+pub(crate) struct Restore {
     config: Arc<Config>,
     setting: Setting,
     dir: Lifecycle,
@@ -148,7 +149,7 @@ impl Restore {
     ///
     /// # Errors
     /// [`Error::Initial`] if the source is unusable or would lose writes. The old data is then unchanged.
-    pub async fn run(
+    pub(crate) async fn run(
         config: &Arc<Config>,
         data_dir: &Path,
         setting: Setting,

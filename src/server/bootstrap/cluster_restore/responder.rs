@@ -36,28 +36,28 @@ struct State {
 }
 
 impl Responder {
-    pub fn new(name: &str) -> Self {
+    pub(crate) fn new(name: &str) -> Self {
         let state = State { report: None, needs: READING.to_owned(), was_called: false };
         Self { name: name.to_owned(), state: Arc::new(Mutex::new(state)) }
     }
 
     /// Responds to later probes with `report`.
-    pub fn publish(&self, report: RestoreReport) {
+    pub(crate) fn publish(&self, report: RestoreReport) {
         self.state.lock().report = Some(report);
     }
 
     /// Returns what the member is waiting for.
-    pub fn needs(&self) -> String {
+    pub(crate) fn needs(&self) -> String {
         self.state.lock().needs.clone()
     }
 
     /// Sets that text, and returns true if it has changed.
-    pub fn set_needs(&self, needs: &str) -> bool {
+    pub(crate) fn set_needs(&self, needs: &str) -> bool {
         std::mem::replace(&mut self.state.lock().needs, needs.to_owned()) != needs
     }
 
     /// Waits for `time`, and returns true if a running member has called meanwhile.
-    pub async fn is_called_within(&self, time: Duration) -> bool {
+    pub(crate) async fn is_called_within(&self, time: Duration) -> bool {
         self.state.lock().was_called = false;
         tokio::time::sleep(time).await;
         self.state.lock().was_called

@@ -10,7 +10,7 @@ use kelson_base::proto::peer::RestoreReport;
 
 /// The marks of one set of `--restore-*` flags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Setting {
+pub(crate) struct Setting {
     /// Covers all the flags, which the members must agree on.
     pub id: u64,
     /// Covers `--restore-id`.
@@ -21,7 +21,7 @@ pub struct Setting {
 
 /// The relation of a setting to the restores that have happened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Status {
+pub(crate) enum Status {
     /// It asks for a new restore.
     Pending,
     /// It has taken effect.
@@ -38,7 +38,7 @@ fn mark(parts: &[&str]) -> u64 {
 
 impl Setting {
     /// Returns `None` without `--restore-from`.
-    pub fn of(startup: &Startup) -> Option<Self> {
+    pub(crate) fn of(startup: &Startup) -> Option<Self> {
         let (from, at, label) =
             (startup.restore_from.trim_end_matches('/'), startup.restore_at.trim(), &startup.restore_id);
         let mode = if startup.restore_replica { "replica" } else { "" };
@@ -50,7 +50,7 @@ impl Setting {
     }
 
     /// Compares the setting with the `marks` of earlier restores.
-    pub fn status(self, marks: &[u64]) -> Status {
+    pub(crate) fn status(self, marks: &[u64]) -> Status {
         match (marks.contains(&self.id), marks.contains(&self.label)) {
             (true, _) => Status::Used,
             (false, true) => Status::Changed,

@@ -131,7 +131,7 @@ pub fn migrate(config: &Config) -> Result<(), Error> {
 ///
 /// # Errors
 /// See [`migrate`].
-pub fn check_settings(config: &Config) -> Result<(), Error> {
+pub(crate) fn check_settings(config: &Config) -> Result<(), Error> {
     let Some(data_dir) = &config.data_dir else { return Ok(()) };
     let db = existing_database(&RealDisk, data_dir)?;
     let wal_dir = etcd_wal_dir(&RealDisk, data_dir, config.wal_dir.as_deref())?;

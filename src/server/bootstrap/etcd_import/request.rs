@@ -134,7 +134,7 @@ fn publish_command(id: u64, name: String, client_ur_ls: Vec<String>) -> Command 
 ///
 /// # Errors
 /// Fails if the data is not an etcd request or cannot be translated.
-pub fn decode_command(data: &Bytes) -> Result<Option<Command>, String> {
+pub(crate) fn decode_command(data: &Bytes) -> Result<Option<Command>, String> {
     let decode_error = |error: prost::DecodeError| format!("not a valid etcd request: {error}");
     let v2_request = V2Request::decode(data.clone()).map_err(decode_error)?;
     if !v2_request.method.is_empty() {

@@ -19,7 +19,7 @@ use crate::raft::guards::member_files::{HISTORY_FILE, MemberFiles, ORIGIN_FILE};
 ///
 /// # Errors
 /// Returns the error that recovery would report.
-pub fn check(config: &Config, dir: &Path) -> Result<(), Error> {
+pub(crate) fn check(config: &Config, dir: &Path) -> Result<(), Error> {
     let has_kms = KeyProviders::load(&config.encryption).is_ok_and(|providers| providers.has_kms());
     if has_kms || DataDir::is_in_use(&RealDisk, dir) {
         return Ok(());

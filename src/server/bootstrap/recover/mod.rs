@@ -40,7 +40,8 @@ use kelson_store::storage::wal::{self, Wal, WalOptions, WalState};
 use super::etcd_lineage;
 use crate::bootstrap::Error;
 
-pub use self::survey::{Base, Purpose, Survey, SurveyOptions, VERIFIED_BYTES_MAX, survey, watermark_path};
+pub use self::survey::{Base, survey};
+pub(crate) use self::survey::{Purpose, Survey, SurveyOptions, VERIFIED_BYTES_MAX, watermark_path};
 
 /// A WAL fsync that takes longer than this logs a warning, as in etcd.
 const SLOW_FSYNC: Duration = Duration::from_secs(1);
@@ -94,7 +95,7 @@ pub fn open(
 ///
 /// # Errors
 /// See [`open()`].
-pub fn open_for(
+pub(crate) fn open_for(
     purpose: Purpose,
     config: &Config,
     memory: Option<&MemoryDisk>,
@@ -267,7 +268,7 @@ fn convert(
 ///
 /// # Errors
 /// Fails whenever a start would.
-pub fn open_for_tool(config: &Config, data_dir: &mut DataDir) -> Result<MemberStorage, Error> {
+pub(crate) fn open_for_tool(config: &Config, data_dir: &mut DataDir) -> Result<MemberStorage, Error> {
     let options = SurveyOptions {
         purpose: Purpose::Rejoin,
         temp_dir: &data_dir.state_dir(),

@@ -17,7 +17,7 @@ pub(super) struct Span {
     /// Index of the last entry; 0 if there is none.
     pub last: u64,
     /// Log ID of the last purged entry.
-    pub purged_id: Option<LogId>,
+    pub(crate) purged_id: Option<LogId>,
     /// `None` if the data directory stores no member ID.
     pub member_id: Option<u64>,
 
@@ -26,7 +26,7 @@ pub(super) struct Span {
 
 impl Span {
     /// Returns the span of a scanned WAL. Fails if its vote or log IDs cannot be decoded.
-    pub fn new(wal: &Arc<Wal>, recovered: &WalState, member_id: Option<u64>) -> Result<Self, Error> {
+    pub(crate) fn new(wal: &Arc<Wal>, recovered: &WalState, member_id: Option<u64>) -> Result<Self, Error> {
         // Only to decode the log ids; the node creates its own.
         let log_store = LogStore::new(wal.clone(), recovered).map_err(|error| Error::Recovery(error.to_string()))?;
         let (purged_id, last) = (log_store.purged(), log_store.last_index());
@@ -34,7 +34,7 @@ impl Span {
     }
 
     /// The term of an entry, if the WAL still has it and can read it.
-    pub fn term_at(&self, index: u64) -> Option<u64> {
+    pub(crate) fn term_at(&self, index: u64) -> Option<u64> {
         if let Some(purged) = self.purged_id.filter(|id| id.index == index) {
             return Some(purged.leader_id.term);
         }
@@ -43,7 +43,7 @@ impl Span {
     }
 
     /// Returns true if this member is the only voter in `state`.
-    pub fn is_sole_voter(&self, state: &AppliedState) -> bool {
+    pub(crate) fn is_sole_voter(&self, state: &AppliedState) -> bool {
         match self.member_id {
             Some(member_id) => state.membership.voter_ids().all(|voter| voter == member_id),
             None => state.membership.membership().nodes().nth(1).is_none(),
@@ -54,7 +54,7 @@ impl Span {
     ///
     /// A sole voter applies an entry only after it is durable in its own WAL. Any other member may
     /// have applied entries that only its peers held, or that came in a snapshot.
-    pub fn has_lost_entries(&self, state: &AppliedState) -> bool {
+    pub(crate) fn has_lost_entries(&self, state: &AppliedState) -> bool {
         let Some(applied) = state.log_id else { return false };
         // --force-new-cluster writes the state without the other members before it writes the WAL.
         let is_forced = applied.index == self.last + 1 && *state.membership.log_id() == state.log_id;
@@ -66,7 +66,7 @@ impl Span {
 
     /// Fails if `state` proves that the WAL has lost entries. `source` names the state in the
     /// error.
-    pub fn check_covers(&self, source: &str, state: &AppliedState) -> Result<(), Error> {
+    pub(crate) fn check_covers(&self, source: &str, state: &AppliedState) -> Result<(), Error> {
         let Some(applied) = state.log_id else { return Ok(()) };
         if !self.has_lost_entries(state) {
             return Ok(());
@@ -82,14 +82,14 @@ impl Span {
     /// Returns true if the WAL has a later term at the applied index of `state`. An applied entry
     /// is never replaced, so the state belongs to a diverged history, such as the one before a
     /// restore.
-    pub fn has_diverged(&self, state: &AppliedState) -> bool {
+    pub(crate) fn has_diverged(&self, state: &AppliedState) -> bool {
         state
             .log_id
             .is_some_and(|applied| self.term_at(applied.index).is_some_and(|term| term > applied.leader_id.term))
     }
 
     /// Checks that the WAL can be replayed on top of `state`.
-    pub fn check_continues(&self, state: &AppliedState) -> Result<(), String> {
+    pub(crate) fn check_continues(&self, state: &AppliedState) -> Result<(), String> {
         let applied = state.index();
         if applied < self.purged {
             return Err(format!("it ends at entry {applied}, but the WAL begins after entry {}", self.purged));

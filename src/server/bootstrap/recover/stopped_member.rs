@@ -40,17 +40,17 @@ pub(crate) struct ReplayedState {
     pub state: LoadedState,
     pub wal: Arc<Wal>,
     /// The last entry of the stored state on which the WAL was replayed.
-    pub stored_index: u64,
+    pub(crate) stored_index: u64,
 }
 
 impl StoppedMember {
     /// Opens a data directory. Temporary files go to the system's temporary directory.
-    pub fn open(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Result<Self, String> {
+    pub(crate) fn open(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Result<Self, String> {
         Self::open_in(&std::env::temp_dir(), dir, wal_dir, encryption)
     }
 
     /// Like [`StoppedMember::open`], with the temporary files in `temp_dir`.
-    pub fn open_in(
+    pub(crate) fn open_in(
         temp_dir: &Path,
         dir: &Path,
         wal_dir: Option<&Path>,
@@ -66,7 +66,7 @@ impl StoppedMember {
 
     /// Returns the options for scanning the WAL. With `indexed_scan_min_bytes`, the scan matches
     /// that of startup.
-    pub fn wal_options(&self, indexed_scan_min_bytes: Option<u64>) -> WalOptions {
+    pub(crate) fn wal_options(&self, indexed_scan_min_bytes: Option<u64>) -> WalOptions {
         WalOptions {
             must_exist: true,
             indexed_scan_min_bytes,
@@ -77,13 +77,13 @@ impl StoppedMember {
     }
 
     /// Runs the read-only checks of startup recovery.
-    pub fn survey(&self, purpose: Purpose) -> Result<Survey, Error> {
+    pub(crate) fn survey(&self, purpose: Purpose) -> Result<Survey, Error> {
         let options = SurveyOptions { purpose, temp_dir: self.files.path(), compresses_encrypted: false };
         super::survey(&self.dir, self.wal_options(Some(wal::INDEXED_SCAN_MIN_BYTES)), options)
     }
 
     /// Loads the state and applies the whole WAL, including entries not known to be committed.
-    pub fn replay(&self) -> Result<ReplayedState, String> {
+    pub(crate) fn replay(&self) -> Result<ReplayedState, String> {
         let Survey { wal, base, .. } = self.survey(Purpose::LastCopy).map_err(|error| error.to_string())?;
         let state = match base {
             Base::Manifest(manifest) => load_verified(&manifest),
@@ -102,7 +102,7 @@ impl StoppedMember {
 
     /// Loads and verifies every stored state in turn: the manifest's, and those of an earlier release.
     /// Calls `visit` with each name and result, and with each corrupt file.
-    pub fn for_each_state(&self, mut visit: impl FnMut(String, io::Result<LoadedState>)) -> io::Result<()> {
+    pub(crate) fn for_each_state(&self, mut visit: impl FnMut(String, io::Result<LoadedState>)) -> io::Result<()> {
         let (dir, (snapshots, copies)) = (&self.dir, Snapshots::scan_member(&self.dir, false)?);
         copies.errors.into_iter().for_each(|error| visit("manifest".to_owned(), Err(invalid(error))));
         if let Some(stored) = copies.newest {

@@ -25,11 +25,11 @@ use super::span::Span;
 use crate::bootstrap::Error;
 
 /// A start verifies this much of the newest data files. Reads and the scrubber verify the others.
-pub const VERIFIED_BYTES_MAX: u64 = 64 << 20;
+pub(crate) const VERIFIED_BYTES_MAX: u64 = 64 << 20;
 
 /// The intended use of the recovered state.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Purpose {
+pub(crate) enum Purpose {
     /// The member rejoins its cluster, which supplies any missing entries.
     Rejoin,
     /// Like `Rejoin`, and the running member fetches any corrupt records from its peers.
@@ -39,7 +39,7 @@ pub enum Purpose {
 }
 
 /// The file that records how far the WAL is durable.
-pub fn watermark_path(data_dir: &DataDir) -> PathBuf {
+pub(crate) fn watermark_path(data_dir: &DataDir) -> PathBuf {
     data_dir.state_dir().join("wal-watermark")
 }
 
@@ -72,11 +72,11 @@ pub struct Survey {
 #[derive(Clone, Copy)]
 pub struct SurveyOptions<'a> {
     /// The intended use of the state.
-    pub purpose: Purpose,
+    pub(crate) purpose: Purpose,
     /// The directory for a temporary copy of an earlier release's checkpoint.
     pub temp_dir: &'a Path,
     /// `--encryption-compress`.
-    pub compresses_encrypted: bool,
+    pub(crate) compresses_encrypted: bool,
 }
 
 /// Checks a data directory without changing it, except that a new directory gets a WAL.

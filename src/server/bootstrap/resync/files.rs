@@ -51,7 +51,7 @@ type Contact = (Vec<String>, Result<Envelope, Unfetched>);
 
 impl FileRepair {
     /// Finds the damaged files of `stored`. Returns `None` if they are not the problem. Blocks.
-    pub fn plan(
+    pub(crate) fn plan(
         snapshots: Snapshots,
         client: Arc<ResyncClient>,
         members: Vec<(u64, Vec<String>)>,
@@ -81,7 +81,7 @@ impl FileRepair {
     }
 
     /// Returns a prefix of `range` for a peer, or `None` if this member has none yet. Blocks.
-    pub fn serve(&self, range: Range<Revision>) -> io::Result<Option<RecordRun>> {
+    pub(crate) fn serve(&self, range: Range<Revision>) -> io::Result<Option<RecordRun>> {
         let mut run = RecordRun { compaction: self.compaction, ..RecordRun::new(range) };
         if run.range.is_empty() {
             return Ok(Some(run));
@@ -96,7 +96,7 @@ impl FileRepair {
 
     /// Tries each remaining file once. Succeeds if the member can start. Fails with [`Unfetched`] if
     /// the `peers` are the obstacle.
-    pub async fn attempt(self: &Arc<Self>, peers: &[Vec<String>]) -> io::Result<()> {
+    pub(crate) async fn attempt(self: &Arc<Self>, peers: &[Vec<String>]) -> io::Result<()> {
         let contacts = join_all(peers.iter().cloned().map(|urls| async move {
             let id = self.members.iter().find(|(_, known)| *known == urls).map(|(id, _)| *id);
             let envelope = self.client.reach(id, &urls).await;

@@ -7,7 +7,7 @@
 
 mod files;
 mod responder;
-pub mod superseded;
+pub(crate) mod superseded;
 
 use std::io;
 use std::path::Path;
@@ -49,7 +49,7 @@ const NO_PEERS: &str = "--initial-cluster names no other member; if there are an
 ///
 /// # Errors
 /// Fails if no peer provides one. The error includes `reason`, the original recovery failure.
-pub async fn resync_state(
+pub(crate) async fn resync_state(
     config: &Config,
     dir: &Path,
     index: u64,
@@ -154,7 +154,7 @@ async fn repair_state(
 /// # Errors
 /// The error includes `reason`, the original recovery failure. Either nothing was changed, or the
 /// next start resumes the resync.
-pub async fn resync_all(
+pub(crate) async fn resync_all(
     config: &Config,
     dir: &Path,
     reason: String,

@@ -18,7 +18,7 @@ use crate::raft::transport::Dial;
 use crate::tls::Transports;
 
 /// Does nothing without a marker. After a failure, recovery decides whether the old state is usable.
-pub async fn replace_if_marked(config: &Config, dial: &Arc<dyn Dial>, transports: &Transports) {
+pub(crate) async fn replace_if_marked(config: &Config, dial: &Arc<dyn Dial>, transports: &Transports) {
     if let Err(error) = replace(config, dial, transports).await {
         tracing::warn!(%error, "cannot replace the outdated state with a snapshot from a peer");
     }

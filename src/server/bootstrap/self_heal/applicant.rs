@@ -403,7 +403,7 @@ impl Applicant {
     }
 
     /// Returns what the member is waiting for.
-    pub fn needs(&self) -> String {
+    pub(crate) fn needs(&self) -> String {
         self.progress.lock().needs.clone()
     }
 
@@ -413,7 +413,7 @@ impl Applicant {
     }
 
     /// Keeps this process from agreeing to a bootstrap, and reports `reason` while no cluster responds.
-    pub fn forbid_bootstrap(&self, reason: String) {
+    pub(crate) fn forbid_bootstrap(&self, reason: String) {
         self.note_running_cluster();
         self.progress.lock().objection = Some(reason);
     }

@@ -15,10 +15,10 @@ use crate::bootstrap::commands;
 pub(super) struct Running {
     pub urls: Vec<String>,
     /// The name of `urls` in `--initial-cluster`. `None` for a contact that a leader announced.
-    pub expected_name: Option<String>,
+    pub(crate) expected_name: Option<String>,
     pub response: ProbeResponse,
     /// The applicant's peer URLs, if its member list has one of them.
-    pub listed_urls: Option<Vec<String>>,
+    pub(crate) listed_urls: Option<Vec<String>>,
 }
 
 /// The IDs in the data that an applicant still has. Zero if unknown.

@@ -64,7 +64,8 @@ use super::{Error, identity};
 use crate::raft::{Identity, Node};
 
 pub use applicant::{Applicant, Replacement};
-pub use responder::{WAITING, serve_during};
+pub use responder::WAITING;
+pub(crate) use responder::serve_during;
 
 /// Finishes an interrupted quarantine. Call this before anything else reads the data directory.
 ///
@@ -88,7 +89,7 @@ pub fn resume(config: &Config, disk: &Arc<dyn Disk>) -> Result<(), Error> {
 ///
 /// # Errors
 /// Fails on an I/O error.
-pub fn withdraw_declared_loss(config: &Config, disk: Arc<dyn Disk>) -> Result<(), Error> {
+pub(crate) fn withdraw_declared_loss(config: &Config, disk: Arc<dyn Disk>) -> Result<(), Error> {
     if let Some(dir) = lifecycle(config, disk).filter(|dir| dir.volumes().is_declared_lost()) {
         tracing::info!("removing the file volume-lost, which counts only if it is created while the member waits");
         dir.volumes().withdraw_declared_loss()?;

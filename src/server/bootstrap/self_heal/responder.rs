@@ -27,7 +27,7 @@ use crate::tls::Transports;
 ///
 /// # Errors
 /// Fails if a port cannot be bound or `work` fails.
-pub async fn serve_during<T>(
+pub(crate) async fn serve_during<T>(
     config: &Config,
     transports: &Transports,
     applicant: &Arc<Applicant>,

@@ -18,7 +18,7 @@ use crate::raft::Node;
 /// # Errors
 /// Returns [`Error::Inconsistent`] if the member must not serve, or [`Error::Hash`] if the local
 /// hash is unavailable.
-pub async fn initial_check(node: &Node) -> Result<(), Error> {
+pub(crate) async fn initial_check(node: &Node) -> Result<(), Error> {
     tracing::info!("starting initial corruption check");
     let report = collect_hashes(node, |_| 0).await?;
     log_skipped(&report);
@@ -69,7 +69,7 @@ async fn check_all(node: &Node) -> Result<(), Error> {
 ///
 /// No hashes need to be stored, because each member can compute this one until it compacts again.
 /// If a newer compaction arrives before all peers have responded, its check covers the older one.
-pub async fn run_compaction(node: &Node, interval: Duration) -> ! {
+pub(crate) async fn run_compaction(node: &Node, interval: Duration) -> ! {
     let mut checked = 0;
     loop {
         tokio::time::sleep(interval).await;

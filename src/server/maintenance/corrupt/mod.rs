@@ -17,7 +17,8 @@ use kelson_store::state::{self, HashKv};
 
 use crate::raft;
 
-pub use check::{initial_check, run_compaction, run_periodic};
+pub use check::run_periodic;
+pub(crate) use check::{initial_check, run_compaction};
 
 /// An error from a corruption check that failed or could not run.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -30,7 +30,7 @@ const ROUNDS_MAX: u32 = 3;
 ///
 /// # Errors
 /// Returns [`Error::Hash`] if the local hash is unavailable at that revision.
-pub async fn collect_hashes(node: &Node, pick_revision: impl Fn(&Store) -> i64) -> Result<HashReport, Error> {
+pub(crate) async fn collect_hashes(node: &Node, pick_revision: impl Fn(&Store) -> i64) -> Result<HashReport, Error> {
     let mut last: Option<HashReport> = None;
     let mut lowest = None;
     for _ in 0..ROUNDS_MAX {

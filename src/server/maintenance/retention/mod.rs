@@ -67,7 +67,7 @@ impl Retention {
     }
 
     /// Enforces the policy until the future is dropped.
-    pub async fn run(mut self) {
+    pub(crate) async fn run(mut self) {
         let mut rotation = KeyRotation::new(self.storage.clone());
         let mut applied = 0;
         loop {

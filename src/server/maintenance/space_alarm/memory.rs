@@ -54,7 +54,7 @@ impl Limits {
 }
 
 /// Sets the current member's limit from `--memory-limit` (0 if unset) and the system's limit.
-pub fn set_limit(configured_bytes: u64) {
+pub(crate) fn set_limit(configured_bytes: u64) {
     Limits { configured_bytes, system_bytes: os::memory::limit_bytes() }.publish();
 }
 
@@ -93,7 +93,7 @@ pub struct Shortage {
 
 impl Shortage {
     /// Returns true if deleting files would relieve the shortage.
-    pub fn includes_tmpfs(&self) -> bool {
+    pub(crate) fn includes_tmpfs(&self) -> bool {
         self.tmpfs_bytes > 0
     }
 }
@@ -117,7 +117,7 @@ impl MemoryGuard {
     }
 
     /// Measures the memory in use, and returns the shortage if reclaiming has not ended it.
-    pub fn poll(&mut self, node: &Node) -> Option<Shortage> {
+    pub(crate) fn poll(&mut self, node: &Node) -> Option<Shortage> {
         let refreshes = self.polls.is_multiple_of(POLLS_PER_REFRESH);
         self.polls += 1;
         if refreshes {
@@ -159,7 +159,7 @@ impl MemoryGuard {
     }
 
     /// Returns true if there is a shortage that [`MemoryGuard::poll`] does not report yet.
-    pub fn is_reclaiming(&self) -> bool {
+    pub(crate) fn is_reclaiming(&self) -> bool {
         (1..=RECLAIM_POLLS).contains(&self.low_polls)
     }
 
@@ -192,7 +192,7 @@ impl MemoryGuard {
     }
 
     /// Returns the bytes that were left before the reserve at the last poll.
-    pub fn spare_bytes(&self) -> u64 {
+    pub(crate) fn spare_bytes(&self) -> u64 {
         self.spare_bytes
     }
 

@@ -98,11 +98,11 @@ const EOS: u32 = 256;
 
 /// The header block is not valid HPACK.
 #[derive(Debug, PartialEq, Eq)]
-pub struct DecodeError;
+pub(crate) struct DecodeError;
 
 /// The HPACK state of one connection.
 #[derive(Default)]
-pub struct HeaderRewriter {
+pub(crate) struct HeaderRewriter {
     /// The client's dynamic table, newest entry first.
     table: VecDeque<Entry>,
     table_bytes: usize,
@@ -184,13 +184,13 @@ enum Name<'a> {
 impl HeaderRewriter {
     /// Returns true once headers have been rewritten, so that `h2`'s table differs from the
     /// client's.
-    pub fn is_rewriting(&self) -> bool {
+    pub(crate) fn is_rewriting(&self) -> bool {
         self.is_rewriting
     }
 
     /// Updates the table from a header block. Returns the rewritten block, or `None` if the
     /// original can pass unchanged.
-    pub fn process(&mut self, block: &[u8]) -> Result<Option<Vec<u8>>, DecodeError> {
+    pub(crate) fn process(&mut self, block: &[u8]) -> Result<Option<Vec<u8>>, DecodeError> {
         self.is_rewriting = self.is_rewriting || has_invalid_authority(block)?;
         let mut rewritten = self.is_rewriting.then(RewrittenBlock::default);
         let mut rest = block;

@@ -19,7 +19,7 @@ use crate::api::router::ResponseFuture;
 use crate::net::authority_filter::PREFACE;
 use crate::net::io_threads::ACCEPT_BATCH;
 use crate::net::socket::bind;
-use crate::raft::transport::connect_from;
+use crate::raft::transport::dial::connect_from;
 use crate::tls::Encrypted;
 
 /// Responds with the TLS state and certificate name of the connection.

@@ -32,14 +32,18 @@ pub(super) struct MemberFlags {
 }
 
 impl MemberFlags {
-    pub fn of(config: &Config) -> Self {
+    pub(crate) fn of(config: &Config) -> Self {
         let peer_urls = config.initial_advertise_peer_urls.iter().map(ToString::to_string).collect();
         Self { format: FORMAT, peer_urls, token: config.initial_cluster_token.clone() }
     }
 
     /// Reads the recorded flags, or records the first ones. Earlier releases wrote no such file, so
     /// the peer URLs in `applied_state` take precedence over those in `config`.
-    pub fn load_or_record(dir: &DataDir, config: &Config, applied_state: Option<&AppliedState>) -> Result<Self, Error> {
+    pub(crate) fn load_or_record(
+        dir: &DataDir,
+        config: &Config,
+        applied_state: Option<&AppliedState>,
+    ) -> Result<Self, Error> {
         let path = dir.root().join(FILE);
         if dir.disk().exists(&path)? {
             let flags = Self::decode(&fs::read(&**dir.disk(), &path)?);
@@ -59,7 +63,7 @@ impl MemberFlags {
         serde_json::from_slice(json).ok().filter(|flags: &Self| flags.format == FORMAT && !flags.peer_urls.is_empty())
     }
 
-    pub fn save(&self, dir: &DataDir) -> Result<(), Error> {
+    pub(crate) fn save(&self, dir: &DataDir) -> Result<(), Error> {
         let json = serde_json::to_vec(self).map_err(recovery_error)?;
         let path = dir.root().join(FILE);
         fs::replace(&**dir.disk(), &path, &json)
@@ -67,7 +71,7 @@ impl MemberFlags {
     }
 
     /// Returns `config` with the recorded value of each flag that is not `given`.
-    pub fn complete(&self, config: &Config, given: GivenFlags) -> Result<Config, Error> {
+    pub(crate) fn complete(&self, config: &Config, given: GivenFlags) -> Result<Config, Error> {
         let mut config = config.clone();
         if !given.peer_urls {
             let urls = Url::parse_list(&self.peer_urls.join(",")).map_err(recovery_error)?;

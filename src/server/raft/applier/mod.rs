@@ -37,10 +37,10 @@ const INLINE_WATCH_RANGES_MAX: usize = 20_000;
 
 /// Callback for each lease grant and revocation, in log order. Receives all leases when a snapshot
 /// replaces the state. Must not block.
-pub type LeaseObserver = Box<dyn Fn(LeaseChange) + Send + Sync>;
+pub(crate) type LeaseObserver = Box<dyn Fn(LeaseChange) + Send + Sync>;
 
 /// The replicated state and its consumers. Shared by the state machine and the node.
-pub struct Applier {
+pub(crate) struct Applier {
     /// The store and its applied position, shared with the flusher and snapshots.
     pub state: Arc<LiveState>,
     /// The watch hub, which receives events.
@@ -51,11 +51,11 @@ pub struct Applier {
     applied_term: AtomicU64,
     /// Memory still available to the process at the last sample. `u64::MAX` before the first
     /// sample.
-    pub spare_bytes: AtomicU64,
+    pub(crate) spare_bytes: AtomicU64,
     /// True if this member is the only voter, and so a quorum by itself.
-    pub sole_voter: AtomicBool,
+    pub(crate) sole_voter: AtomicBool,
     /// True if the cluster has no other member, not even a learner.
-    pub is_only_member: AtomicBool,
+    pub(crate) is_only_member: AtomicBool,
     /// True if this member is a learner that is not promoted automatically.
     pub is_learner: AtomicBool,
     /// Notified after entries are applied.
@@ -75,7 +75,7 @@ pub struct Applier {
 
 impl Applier {
     /// Creates an applier for a store that was recovered up to `applied_state`.
-    pub fn new(
+    pub(crate) fn new(
         member_id: u64,
         store: Arc<Store>,
         hub: Arc<Hub>,
@@ -112,24 +112,24 @@ impl Applier {
 
     /// Sets an observer that sees every applied entry.
     #[cfg(feature = "simulation")]
-    pub fn set_observer(&self, observer: Option<Arc<dyn super::sim_observer::Observer>>) {
+    pub(crate) fn set_observer(&self, observer: Option<Arc<dyn super::sim_observer::Observer>>) {
         if let Some(observer) = observer {
             drop(self.observer.set(observer));
         }
     }
 
     /// Returns the index of the last applied entry.
-    pub fn applied_index(&self) -> u64 {
+    pub(crate) fn applied_index(&self) -> u64 {
         self.state.applied_index()
     }
 
     /// Returns the term of the last applied entry, or 0 if there is none.
-    pub fn applied_term(&self) -> u64 {
+    pub(crate) fn applied_term(&self) -> u64 {
         self.applied_term.load(Ordering::Acquire)
     }
 
     /// Returns the applied membership. Never blocks.
-    pub fn cluster_members(&self) -> Arc<ClusterMembers> {
+    pub(crate) fn cluster_members(&self) -> Arc<ClusterMembers> {
         self.cluster_members.load_full()
     }
 

@@ -38,14 +38,14 @@ use std::time::Duration;
 use bytes::BytesMut;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use kelson_base::memory_budget;
+use kelson_store::persist::raft_types::{PROPOSAL_HEADER_BYTES, Proposal};
+use kelson_store::state::{ApplyResult, Command};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::error::Error;
-use kelson_base::memory_budget;
-use kelson_store::persist::raft_types::{PROPOSAL_HEADER_BYTES, Proposal};
-use kelson_store::state::{ApplyResult, Command};
 use window::{Slot, Window};
 
 /// Size above which a batch is closed. A single command may exceed this size.
@@ -76,11 +76,11 @@ const WAITING_WORK_MAX: u64 = 30_000_000;
 const SWEEP_THRESHOLD: usize = 64;
 
 /// The channel for one command's result.
-pub type Reply = oneshot::Sender<Result<ApplyResult, Error>>;
+pub(crate) type Reply = oneshot::Sender<Result<ApplyResult, Error>>;
 
 /// The outcome of delivering a batch to the leader.
 #[derive(Debug)]
-pub enum Delivery {
+pub(crate) enum Delivery {
     /// The entry is committed. This member will apply the batch, or find it overtaken.
     Committed,
     /// The applier will not respond. The error tells whether the batch may still have been applied.
@@ -277,17 +277,17 @@ impl Batcher {
     }
 
     /// Returns true after [`Batcher::close`].
-    pub fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.queues.lock().closed
     }
 
     /// Returns the number of commands queued or in flight.
-    pub fn waiting(&self) -> usize {
+    pub(crate) fn waiting(&self) -> usize {
         self.waiting_commands.load(Ordering::Relaxed)
     }
 
     /// Returns true if commands wait for the next batch.
-    pub fn has_queued(&self) -> bool {
+    pub(crate) fn has_queued(&self) -> bool {
         !self.queues.lock().light.is_empty()
     }
 
@@ -323,7 +323,7 @@ impl Batcher {
     }
 
     /// Returns true if a local caller is waiting for the given batch.
-    pub fn is_awaited(&self, session: u64, sequence: u64) -> bool {
+    pub(crate) fn is_awaited(&self, session: u64, sequence: u64) -> bool {
         session == self.session && self.has_waiters(sequence)
     }
 
@@ -339,7 +339,7 @@ impl Batcher {
     /// "Unknown" is correct in all three cases: the batch is in the snapshot, never reached the
     /// log, or is applied later, when [`Batcher::take`] no longer finds it. Queued batches, even
     /// overtaken ones, cannot be in the snapshot and keep waiting.
-    pub fn fail_pending(&self) {
+    pub(crate) fn fail_pending(&self) {
         let abandoned = std::mem::take(&mut *self.pending.lock());
         for pending in abandoned.into_values() {
             self.release_budget(&pending.charge);
@@ -350,12 +350,12 @@ impl Batcher {
     }
 
     /// Returns true if any caller still waits for the batch. Otherwise it need not be proposed.
-    pub fn has_waiters(&self, sequence: u64) -> bool {
+    pub(crate) fn has_waiters(&self, sequence: u64) -> bool {
         self.pending.lock().get(&sequence).is_some_and(PendingBatch::has_waiters)
     }
 
     /// Rejects new commands and fails all waiting commands with [`Error::Stopped`].
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         let batches = {
             let mut queues = self.queues.lock();
             queues.closed = true;
@@ -376,7 +376,7 @@ impl Batcher {
     /// Cancelled commands are skipped. This matters for leader-only commands, which may have been
     /// queued while the leader lost and regained leadership. Their proposer has cancelled them,
     /// because the state behind them, such as lease timers, has been reset.
-    pub async fn run<F: Future<Output = Delivery>>(
+    pub(crate) async fn run<F: Future<Output = Delivery>>(
         &self,
         may_overlap: impl Fn() -> bool,
         deliver: impl Fn(u64, Proposal) -> F,

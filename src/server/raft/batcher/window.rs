@@ -37,7 +37,7 @@ pub(super) struct Slot {
     pub sequence: u64,
     pub bytes: usize,
     pub work: u64,
-    pub was_overtaken: bool,
+    pub(crate) was_overtaken: bool,
     pub started: Instant,
 }
 
@@ -54,7 +54,7 @@ pub(super) struct Window {
 impl Window {
     /// Returns how long the next batch must wait from `now`, or `None` if it must wait for a
     /// delivery to finish.
-    pub fn delay(&self, now: Instant, may_overlap: impl FnOnce() -> bool) -> Option<Duration> {
+    pub(crate) fn delay(&self, now: Instant, may_overlap: impl FnOnce() -> bool) -> Option<Duration> {
         let Some(newest) = self.slots.last() else { return Some(Duration::ZERO) };
         if self.base_latency < OVERLAP_LATENCY_MIN || self.is_full() || !may_overlap() {
             return None;
@@ -71,18 +71,18 @@ impl Window {
     }
 
     /// Returns true if a batch in flight replaces an overtaken one.
-    pub fn has_overtaken(&self) -> bool {
+    pub(crate) fn has_overtaken(&self) -> bool {
         self.slots.iter().any(|slot| slot.was_overtaken)
     }
 
     /// Records the start of a delivery.
-    pub fn start(&mut self, slot: Slot) {
+    pub(crate) fn start(&mut self, slot: Slot) {
         debug_assert!(!self.is_full(), "no batch starts in a full window");
         self.slots.push(slot);
     }
 
     /// Records the end of a delivery. `committed_at` is `None` if it failed.
-    pub fn finish(&mut self, sequence: u64, committed_at: Option<Instant>) {
+    pub(crate) fn finish(&mut self, sequence: u64, committed_at: Option<Instant>) {
         let position = self.slots.iter().position(|slot| slot.sequence == sequence);
         let slot = self.slots.remove(position.expect("each delivery has a slot"));
         let Some(now) = committed_at else { return };

@@ -54,7 +54,7 @@ pub(super) struct Failover {
 }
 
 impl Failover {
-    pub fn new(replica: &Arc<Replica>, tracker: &Arc<LeaderTracker>, hang_monitor: &Arc<HangMonitor>) -> Self {
+    pub(crate) fn new(replica: &Arc<Replica>, tracker: &Arc<LeaderTracker>, hang_monitor: &Arc<HangMonitor>) -> Self {
         Self {
             replica: replica.clone(),
             tracker: tracker.clone(),
@@ -64,7 +64,7 @@ impl Failover {
     }
 
     /// Campaigns whenever the leader is down.
-    pub async fn run(&self) {
+    pub(crate) async fn run(&self) {
         tokio::join!(self.run_redials(), self.run_reachability_checks());
     }
 
@@ -128,7 +128,7 @@ impl Failover {
     ///
     /// # Errors
     /// Fails if Raft has stopped.
-    pub async fn vote(
+    pub(crate) async fn vote(
         &self,
         mut request: VoteRequest<TypeConfig>,
         is_pre_vote: bool,

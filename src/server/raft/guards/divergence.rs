@@ -38,7 +38,7 @@ use crate::raft::log_store::LogStore;
 /// Returns the number of terms that a cluster skips when it starts from a snapshot: the minutes
 /// since the Unix epoch. This exceeds both the number of elections since the snapshot and the gap
 /// of any earlier restore.
-pub fn restore_term_gap(unix_millis: u64) -> u64 {
+pub(crate) fn restore_term_gap(unix_millis: u64) -> u64 {
     unix_millis / 60_000
 }
 
@@ -54,7 +54,7 @@ pub struct Divergence {
 
 /// Compares a leader's log IDs with this member's applied position. Clones share their state.
 #[derive(Clone)]
-pub struct DivergenceGuard {
+pub(crate) struct DivergenceGuard {
     applier: Arc<Applier>,
     log_store: LogStore,
     divergence: Arc<OnceLock<Divergence>>,
@@ -62,7 +62,7 @@ pub struct DivergenceGuard {
 
 impl DivergenceGuard {
     /// Creates a guard that tracks the position of `applier`.
-    pub fn new(applier: Arc<Applier>, log_store: LogStore) -> Self {
+    pub(crate) fn new(applier: Arc<Applier>, log_store: LogStore) -> Self {
         Self { applier, log_store, divergence: Arc::default() }
     }
 
@@ -70,7 +70,7 @@ impl DivergenceGuard {
     ///
     /// # Errors
     /// On a [`Divergence`], the member must exit and openraft must not see the request.
-    pub fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>) -> Result<(), Divergence> {
+    pub(crate) fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>) -> Result<(), Divergence> {
         let referenced = [request.prev_log_id, request.leader_commit].into_iter().flatten();
         self.check(&request.vote, referenced.chain(request.entries.iter().map(|entry| entry.log_id)))
     }
@@ -79,7 +79,7 @@ impl DivergenceGuard {
     ///
     /// # Errors
     /// See [`DivergenceGuard::check_append`].
-    pub fn check(&self, vote: &Vote, entries: impl IntoIterator<Item = LogId>) -> Result<(), Divergence> {
+    pub(crate) fn check(&self, vote: &Vote, entries: impl IntoIterator<Item = LogId>) -> Result<(), Divergence> {
         // Read the index first, so that the term is at least that of the entry at this index.
         let index = self.applier.applied_index();
         let term = self.applier.applied_term();
@@ -96,7 +96,7 @@ impl DivergenceGuard {
     }
 
     /// Returns the first divergence detected, if any.
-    pub fn divergence(&self) -> Option<Divergence> {
+    pub(crate) fn divergence(&self) -> Option<Divergence> {
         self.divergence.get().copied()
     }
 }

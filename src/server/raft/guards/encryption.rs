@@ -38,7 +38,7 @@ pub(in crate::raft) fn failure(replica: &Replica) -> Option<String> {
 }
 
 /// States the fault that `evidence` shows, and the ways on.
-pub fn describe(evidence: &str) -> String {
+pub(crate) fn describe(evidence: &str) -> String {
     format!(
         "this member has no encryption key, but {evidence}: set --encryption-key-file or --encryption-kms. To store \
          the data unencrypted on this member, give it a key file whose first line is none"

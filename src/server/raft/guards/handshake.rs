@@ -31,7 +31,11 @@ pub(in crate::raft) struct Handshakes {
 }
 
 impl Handshakes {
-    pub fn new(replica: &Arc<Replica>, tracker: &Arc<LeaderTracker>, rollback_guard: &Arc<RollbackGuard>) -> Self {
+    pub(crate) fn new(
+        replica: &Arc<Replica>,
+        tracker: &Arc<LeaderTracker>,
+        rollback_guard: &Arc<RollbackGuard>,
+    ) -> Self {
         Self {
             replica: replica.clone(),
             tracker: tracker.clone(),
@@ -42,23 +46,23 @@ impl Handshakes {
     }
 
     /// Waits until the startup handshakes are complete.
-    pub async fn await_startup(&self) -> Result<(), Error> {
+    pub(crate) async fn await_startup(&self) -> Result<(), Error> {
         self.handshakes_done.subscribe().wait_for(|is_done| *is_done).await.map(drop).map_err(|_| Error::Stopped)
     }
 
     /// Records that a peer has started a handshake.
-    pub fn record_received(&self) {
+    pub(crate) fn record_received(&self) {
         self.handshake_received.notify_one();
     }
 
     /// Performs the handshake with every member that responds in time.
-    pub async fn handshake_all(&self) {
+    pub(crate) async fn handshake_all(&self) {
         join_all(self.replica.peers.all().iter().map(|peer| peer.handshake())).await;
         self.rollback_guard.detect_own_rollback();
     }
 
     /// Performs the startup handshakes, then adopts the leader's origin if this member has none.
-    pub async fn run_handshakes(&self) {
+    pub(crate) async fn run_handshakes(&self) {
         // A new member has nothing to compare, and most of a new cluster may not be up yet.
         if self.replica.log_store.vote().is_some() {
             self.handshake_all().await;
@@ -82,7 +86,7 @@ impl Handshakes {
     /// Ends the leader's replication backoff after each handshake, so that a member that has just
     /// started gets its entries at once. Handshakes are not authenticated, so this happens at most
     /// once per heartbeat interval.
-    pub async fn run_backoff_resets(&self) {
+    pub(crate) async fn run_backoff_resets(&self) {
         loop {
             self.handshake_received.notified().await;
             // An empty list selects all followers.
@@ -95,7 +99,7 @@ impl Handshakes {
 
     /// Returns the reason to exit, if so many members were restored from other snapshots that this
     /// member cannot form a quorum.
-    pub fn origin_failure(&self) -> Option<String> {
+    pub(crate) fn origin_failure(&self) -> Option<String> {
         self.replica.identity.origin.get()?;
         let peers = self.replica.peers.all();
         let others: BTreeSet<u64> = peers.iter().filter(|peer| peer.has_other_origin()).map(|peer| peer.id).collect();

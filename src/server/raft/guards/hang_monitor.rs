@@ -35,7 +35,7 @@ const FLUSH_STUCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An overdue operation, with the time that it was allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Hang {
+pub(crate) enum Hang {
     /// A write that keeps failing.
     #[error("this member cannot write its files")]
     Unwritable,
@@ -90,7 +90,7 @@ pub(in crate::raft) struct HangMonitor {
 }
 
 impl HangMonitor {
-    pub fn new(replica: &Arc<Replica>, exit: &Arc<Exit>, tracker: &Arc<LeaderTracker>) -> Self {
+    pub(crate) fn new(replica: &Arc<Replica>, exit: &Arc<Exit>, tracker: &Arc<LeaderTracker>) -> Self {
         Self {
             replica: replica.clone(),
             exit: exit.clone(),
@@ -100,17 +100,17 @@ impl HangMonitor {
     }
 
     /// Returns this member's overdue operation, if it has one.
-    pub fn hang(&self) -> Option<Hang> {
+    pub(crate) fn hang(&self) -> Option<Hang> {
         *self.hang.borrow()
     }
 
     /// Subscribes to changes of the overdue operation.
-    pub fn watch_hang(&self) -> channel::Receiver<Option<Hang>> {
+    pub(crate) fn watch_hang(&self) -> channel::Receiver<Option<Hang>> {
         self.hang.subscribe()
     }
 
     /// Returns true if member `id`, which may be this one, last reported a hung disk.
-    pub fn is_disk_hung(&self, id: u64) -> bool {
+    pub(crate) fn is_disk_hung(&self, id: u64) -> bool {
         if id == self.replica.identity.member_id {
             return self.hang().is_some_and(|hang| !matches!(hang, Hang::Apply(_)));
         }
@@ -118,7 +118,7 @@ impl HangMonitor {
     }
 
     /// Keeps `HangMonitor::hang` up to date.
-    pub async fn run_hang_monitor(&self) {
+    pub(crate) async fn run_hang_monitor(&self) {
         let wal_timeout = (self.replica.election_timeout() * WAL_ELECTION_TIMEOUTS).max(WAL_TIMEOUT_MIN);
         let (flush_timeout, apply_timeout) = (wal_timeout * FLUSH_FACTOR, self.replica.request_timeout());
         let [mut wal, mut install, mut flush, mut catch_up, mut apply, mut calm] = <[StallTimer; 6]>::default();

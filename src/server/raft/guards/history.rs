@@ -60,7 +60,7 @@ impl Record {
 }
 
 /// Returns the command with which `--force-new-cluster` starts a new history in `store`.
-pub fn fork(store: &Store, random: u64) -> Command {
+pub(crate) fn fork(store: &Store, random: u64) -> Command {
     let parent = cluster_records::read(store, KEY).map_or(0, |record: Record| record.id);
     cluster_records::write(KEY, &Record { id: random | 1, parent: Some(parent), bootstrapped_at: None })
 }
@@ -75,7 +75,7 @@ pub(super) fn bootstrapped_at(store: &Store) -> Option<Duration> {
 ///
 /// # Errors
 /// Fails if the WAL cannot be read.
-pub fn recover(
+pub(crate) fn recover(
     stored: Option<Lineage>,
     wal: &Arc<Wal>,
     recovered: &WalState,
@@ -117,7 +117,7 @@ fn publishes_name(command: &Command) -> bool {
 }
 
 /// Describes a conflict between this member's history and those of `others`, and the way out.
-pub fn conflict_message(own: &Lineage, others: &str) -> String {
+pub(crate) fn conflict_message(own: &Lineage, others: &str) -> String {
     format!(
         "this member's data belongs to {own}, but {others}: one side was bootstrapped again, restored from a \
          snapshot or started with --force-new-cluster, or has the wrong volume. This member's data is unchanged. To \

@@ -11,19 +11,19 @@ use kelson_store::storage::write_gate::WriteGate;
 
 /// Exists from the detection of a rollback until its repair. Only its existence counts; it holds
 /// the evidence as text for the operator.
-pub const ROLLED_BACK_FILE: &str = "member/rolled-back";
+pub(crate) const ROLLED_BACK_FILE: &str = "member/rolled-back";
 /// Exists once a former peer has shown that the member should not have bootstrapped its cluster
 /// (see `second_cluster`). It holds the evidence as text, and only an operator removes it.
-pub const SECOND_CLUSTER_FILE: &str = "member/second-cluster";
+pub(crate) const SECOND_CLUSTER_FILE: &str = "member/second-cluster";
 /// Holds the origin (see `transport::restore_digest`) of a cluster that was restored from a
 /// snapshot.
-pub const ORIGIN_FILE: &str = "member/origin";
+pub(crate) const ORIGIN_FILE: &str = "member/origin";
 /// Holds the member's lineage (see `transport::lineage`).
-pub const HISTORY_FILE: &str = "member/history";
+pub(crate) const HISTORY_FILE: &str = "member/history";
 
 /// Access to the member files in an open data directory.
 #[derive(Clone)]
-pub struct MemberFiles {
+pub(crate) struct MemberFiles {
     disk: Arc<dyn Disk>,
     root: PathBuf,
     write_gate: Arc<WriteGate>,
@@ -39,7 +39,7 @@ impl std::fmt::Debug for MemberFiles {
 
 impl MemberFiles {
     /// Returns a handle to the files in `dir`.
-    pub fn new(dir: &DataDir) -> Self {
+    pub(crate) fn new(dir: &DataDir) -> Self {
         Self {
             disk: dir.disk().clone(),
             root: dir.root().to_owned(),
@@ -52,7 +52,7 @@ impl MemberFiles {
     ///
     /// # Errors
     /// Returns I/O errors with the path added.
-    pub fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
+    pub(crate) fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
         self.with_path(name, |path| self.disk.exists(path)?.then(|| fs::read(&*self.disk, path)).transpose())
     }
 
@@ -60,7 +60,7 @@ impl MemberFiles {
     ///
     /// # Errors
     /// Returns I/O errors with the path added.
-    pub async fn write(&self, name: &'static str, text: String) -> io::Result<()> {
+    pub(crate) async fn write(&self, name: &'static str, text: String) -> io::Result<()> {
         let files = self.clone();
         let write = move || files.with_path(name, |path| fs::replace(&*files.disk, path, text.as_bytes()));
         kelson_base::blocking::spawn(write).await.map_err(io::Error::other)?
@@ -70,7 +70,7 @@ impl MemberFiles {
     ///
     /// # Errors
     /// Returns I/O errors with the path added.
-    pub async fn write_evidence(&self, name: &'static str, evidence: String) -> io::Result<()> {
+    pub(crate) async fn write_evidence(&self, name: &'static str, evidence: String) -> io::Result<()> {
         let files = self.clone();
         let write = move || files.with_path(name, |path| write_evidence(&*files.disk, path, &evidence));
         kelson_base::blocking::spawn(write).await.map_err(io::Error::other)?
@@ -80,7 +80,7 @@ impl MemberFiles {
     ///
     /// # Errors
     /// Returns I/O errors with the path added.
-    pub fn remove(&self, name: &str) -> io::Result<()> {
+    pub(crate) fn remove(&self, name: &str) -> io::Result<()> {
         self.with_path(name, |path| {
             if self.disk.exists(path)? {
                 self.disk.remove(path)?;

@@ -66,7 +66,7 @@ pub(in crate::raft) struct PeerAuth {
 }
 
 impl PeerAuth {
-    pub fn new(
+    pub(crate) fn new(
         replica: &Arc<Replica>,
         rollback_guard: &Arc<RollbackGuard>,
         second_cluster_guard: &Arc<SecondClusterGuard>,
@@ -85,7 +85,7 @@ impl PeerAuth {
     ///
     /// # Errors
     /// Returns the [`Rejection`] for the first check that fails.
-    pub async fn admit(&self, envelope: Option<&Envelope>) -> Result<(), Rejection> {
+    pub(crate) async fn admit(&self, envelope: Option<&Envelope>) -> Result<(), Rejection> {
         let envelope = self.check_envelope(envelope)?;
         let sender = self.authenticate(envelope).await?;
         if sender.is_outdated() {
@@ -140,7 +140,7 @@ impl PeerAuth {
     ///
     /// # Errors
     /// Returns the [`Rejection`] for the first check that fails.
-    pub fn check_envelope<'e>(&self, envelope: Option<&'e Envelope>) -> Result<&'e Envelope, Rejection> {
+    pub(crate) fn check_envelope<'e>(&self, envelope: Option<&'e Envelope>) -> Result<&'e Envelope, Rejection> {
         let envelope = envelope.ok_or_else(|| Malformed("no envelope".to_owned()))?;
         if envelope.group != GROUP {
             return Err(Rejection::UnknownGroup(envelope.group));
@@ -166,7 +166,7 @@ impl PeerAuth {
 
     /// Adds `urls` to the next lookup, for a wiped member whose `--initial-cluster` names no running
     /// member. The source is anonymous, so a member that knows of any other ignores it.
-    pub fn suggest_contacts<'a>(&self, urls: impl Iterator<Item = &'a String>) {
+    pub(crate) fn suggest_contacts<'a>(&self, urls: impl Iterator<Item = &'a String>) {
         if self.replica.member_ids().is_empty() && self.replica.peers.all().is_empty() {
             *self.suggested_contacts.lock() = urls.map(|url| vec![url.clone()]).collect();
         }
@@ -223,7 +223,7 @@ impl PeerAuth {
 
     /// Requests member lists from all known peers and configured contacts, and merges each response
     /// on arrival. `sender_id` has priority if the limit on unconfirmed peers is reached.
-    pub fn query_member_lists(&self, sender_id: Option<u64>) -> impl Future<Output = ()> + Send + 'static {
+    pub(crate) fn query_member_lists(&self, sender_id: Option<u64>) -> impl Future<Output = ()> + Send + 'static {
         let (peers, identity, cluster_members) =
             (self.replica.peers.clone(), self.replica.identity.clone(), self.replica.applier.cluster_members());
         let known = peers.all();

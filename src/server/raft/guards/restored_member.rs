@@ -28,7 +28,7 @@ pub struct RestoreGuard(AtomicU64);
 impl RestoreGuard {
     /// Returns the guard for a member that was restored and has not taken part in its cluster
     /// since.
-    pub fn armed() -> Self {
+    pub(crate) fn armed() -> Self {
         Self(AtomicU64::new(ARMED))
     }
 
@@ -39,13 +39,13 @@ impl RestoreGuard {
 
     /// Records that a peer knows this member's name. Has no effect on a disarmed guard, because the
     /// name has been published again by then.
-    pub fn trip(&self, peer_id: u64) {
+    pub(crate) fn trip(&self, peer_id: u64) {
         self.0.compare_exchange(ARMED, peer_id, Ordering::AcqRel, Ordering::Acquire).ok();
     }
 
     /// Returns the peer that knows this member from before the restore. If there is one, this
     /// member must exit.
-    pub fn tripped_by(&self) -> Option<u64> {
+    pub(crate) fn tripped_by(&self) -> Option<u64> {
         Some(self.0.load(Ordering::Acquire)).filter(|peer_id| ![DISARMED, ARMED].contains(peer_id))
     }
 

@@ -44,7 +44,7 @@ pub(in crate::raft) struct RollbackGuard {
 }
 
 impl RollbackGuard {
-    pub fn new(replica: &Arc<Replica>, exit: &Arc<Exit>, elections: &Arc<Elections>) -> Self {
+    pub(crate) fn new(replica: &Arc<Replica>, exit: &Arc<Exit>, elections: &Arc<Elections>) -> Self {
         Self {
             replica: replica.clone(),
             exit: exit.clone(),
@@ -54,13 +54,13 @@ impl RollbackGuard {
     }
 
     /// Records that this member has caught up after its start.
-    pub fn record_ready(&self) {
+    pub(crate) fn record_ready(&self) {
         self.has_been_ready.store(true, Ordering::Release);
     }
 
     /// Tracks the voters, and the learners that have published their names. Any other member is
     /// new and may start again without data (`membership`).
-    pub fn track_acks(&self, membership: &Membership) {
+    pub(crate) fn track_acks(&self, membership: &Membership) {
         let mut tracked: BTreeSet<u64> = membership.voter_ids().collect();
         if membership.nodes().count() > tracked.len() {
             let published = self.replica.store().members();
@@ -70,7 +70,7 @@ impl RollbackGuard {
     }
 
     /// Compares this member's log with what it is known to have acknowledged.
-    pub fn detect_own_rollback(&self) {
+    pub(crate) fn detect_own_rollback(&self) {
         let acks = self.replica.peers.acks();
         let ack = acks.get(self.replica.identity.member_id);
         // An installed snapshot is applied before the log is purged up to it.
@@ -84,7 +84,7 @@ impl RollbackGuard {
     }
 
     /// Returns the acknowledgements that this member knows of, for sending to another member.
-    pub fn report_acks(&self) -> Vec<peer::Acknowledgement> {
+    pub(crate) fn report_acks(&self) -> Vec<peer::Acknowledgement> {
         let (acks, me) = (self.replica.peers.acks(), self.replica.identity.member_id);
         if let Some(durable) = self.replica.raft.watch_log_progress().get()
             && durable.vote == Vote::new_committed(durable.vote.leader_id.term, me)
@@ -95,7 +95,7 @@ impl RollbackGuard {
     }
 
     /// Merges the acknowledgements in an admitted `Confirm` request.
-    pub fn handle_ack_report(&self, request: &peer::ConfirmRequest) {
+    pub(crate) fn handle_ack_report(&self, request: &peer::ConfirmRequest) {
         let acks = self.replica.peers.acks();
         if let Some(envelope) = request.envelope.filter(|_| request.is_rolled_back) {
             acks.mark_rolled_back(envelope.from);
@@ -108,7 +108,7 @@ impl RollbackGuard {
 
     /// Sends new acknowledgements to the followers, once per heartbeat interval at most. An idle
     /// cluster sends nothing.
-    pub async fn run_ack_reports(&self) {
+    pub(crate) async fn run_ack_reports(&self) {
         loop {
             self.replica.peers.acks().recorded.notified().await;
             tokio::time::sleep(Duration::from_millis(self.replica.options.heartbeat_interval_ms)).await;
@@ -141,7 +141,7 @@ impl RollbackGuard {
     }
 
     /// Acts on each detected rollback, and returns after this member's own.
-    pub async fn run_rollbacks(&self) {
+    pub(crate) async fn run_rollbacks(&self) {
         let acks = self.replica.peers.acks();
         let evidence = loop {
             acks.detected.notified().await;

@@ -46,14 +46,14 @@ pub(in crate::raft) struct SecondClusterGuard {
 }
 
 impl SecondClusterGuard {
-    pub fn new(replica: &Arc<Replica>, tracker: &Arc<LeaderTracker>, exit: &Arc<Exit>) -> Self {
+    pub(crate) fn new(replica: &Arc<Replica>, tracker: &Arc<LeaderTracker>, exit: &Arc<Exit>) -> Self {
         let caller = channel::Sender::new(None);
         Self { replica: replica.clone(), tracker: tracker.clone(), exit: exit.clone(), caller }
     }
 
     /// Records a call from member `from` of cluster `cluster_id`. Returns true if the caller seems
     /// to be a former peer. It must then get no handshake, or it could exit in this member's place.
-    pub fn record_call(&self, cluster_id: u64, from: u64) -> bool {
+    pub(crate) fn record_call(&self, cluster_id: u64, from: u64) -> bool {
         if cluster_id != self.replica.identity.cluster_id || !self.is_unknown_to_sole_voter(from) {
             return false;
         }
@@ -98,7 +98,7 @@ impl SecondClusterGuard {
     }
 
     /// Waits for the call of a former peer, and then stops the member.
-    pub async fn run(&self) {
+    pub(crate) async fn run(&self) {
         let Some(id) = self.await_former_peer().await else { return };
         self.replica.applier.close();
         let evidence = format!("member {id:x} of cluster {:x} called it", self.replica.identity.cluster_id);
@@ -118,7 +118,7 @@ impl SecondClusterGuard {
 }
 
 /// States the fault that `evidence` shows.
-pub fn describe(evidence: &str) -> String {
+pub(crate) fn describe(evidence: &str) -> String {
     format!(
         "this member has bootstrapped a second cluster: it once started without data, although members of its first \
          cluster still exist ({evidence})"

@@ -44,12 +44,12 @@ pub(in crate::raft) struct SlowVotes {
 }
 
 impl SlowVotes {
-    pub fn new(replica: &Arc<Replica>, elections: &Arc<Elections>) -> Self {
+    pub(crate) fn new(replica: &Arc<Replica>, elections: &Arc<Elections>) -> Self {
         Self { replica: replica.clone(), elections: elections.clone(), rival_appeared: Notify::new() }
     }
 
     /// Notes a request from `candidate`. Returns false if it would disturb a slow election.
-    pub fn admits_candidate(&self, candidate: u64, is_pre_vote: bool) -> bool {
+    pub(crate) fn admits_candidate(&self, candidate: u64, is_pre_vote: bool) -> bool {
         if !is_pre_vote {
             self.rival_appeared.notify_waiters();
         }
@@ -58,7 +58,7 @@ impl SlowVotes {
     }
 
     /// Follows every vote that this member saves.
-    pub async fn run_slow_votes(&self) {
+    pub(crate) async fn run_slow_votes(&self) {
         let (mut votes, period) = (self.replica.log_store.intercept_votes(), self.replica.election_timeout());
         let (mut waits_until, mut was_candidate) = (None, false);
         loop {

@@ -1,7 +1,7 @@
 //! Tracks the current leader. The supervisor refreshes the [`LeaderTracker`], the peer handlers
 //! report the leader's messages to it, and the other components read it.
 
-pub mod elections;
+pub(crate) mod elections;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -65,7 +65,7 @@ pub(super) struct LeaderTracker {
 }
 
 impl LeaderTracker {
-    pub fn new(replica: &Arc<Replica>) -> Self {
+    pub(crate) fn new(replica: &Arc<Replica>) -> Self {
         Self {
             replica: replica.clone(),
             leadership: channel::Sender::new(Leadership::default()),
@@ -76,7 +76,7 @@ impl LeaderTracker {
     }
 
     /// Returns the leader that Raft reports in `server`, unless it is silent or has lost its quorum.
-    pub fn live_leader(&self, server: &RaftServerMetrics<TypeConfig>) -> Option<u64> {
+    pub(crate) fn live_leader(&self, server: &RaftServerMetrics<TypeConfig>) -> Option<u64> {
         let me = self.replica.identity.member_id;
         let is_raft_leader = server.state == ServerState::Leader;
         server.current_leader.filter(|&leader| {
@@ -86,7 +86,7 @@ impl LeaderTracker {
 
     /// Publishes `leader`, the [live leader](Self::live_leader) of `server`. Returns false if another
     /// change is expected shortly.
-    pub fn refresh_leadership(
+    pub(crate) fn refresh_leadership(
         &self,
         server: &RaftServerMetrics<TypeConfig>,
         leader: Option<u64>,
@@ -174,7 +174,7 @@ impl LeaderTracker {
     }
 
     /// Records that the leader of `term` has refused a redial.
-    pub fn record_leader_down(&self, term: u64) {
+    pub(crate) fn record_leader_down(&self, term: u64) {
         *self.leader_down.lock() = Some((term, self.replica.meter().clock.now()));
     }
 
@@ -185,7 +185,7 @@ impl LeaderTracker {
     }
 
     /// Returns true if an election has begun to replace a leader that was just found down.
-    pub fn is_failing_over(&self) -> bool {
+    pub(crate) fn is_failing_over(&self) -> bool {
         self.down_term().is_some_and(|term| term < self.leadership().term)
     }
 
@@ -197,12 +197,12 @@ impl LeaderTracker {
     }
 
     /// Records that a leader's message has arrived.
-    pub fn record_leader_contact(&self) {
+    pub(crate) fn record_leader_contact(&self) {
         self.leader_contact_ms.store(self.replica.meter().clock.now().as_millis() as u64 + 1, Ordering::Release);
     }
 
     /// Returns [`Self::record_leader_contact`] as a callback that does not keep the storage open.
-    pub fn contact_recorder(&self) -> impl Fn() + Send + use<> {
+    pub(crate) fn contact_recorder(&self) -> impl Fn() + Send + use<> {
         let contact_ms = self.leader_contact_ms.clone();
         let clock = self.replica.meter().clock.clone();
         move || contact_ms.store(clock.now().as_millis() as u64 + 1, Ordering::Release)
@@ -222,27 +222,27 @@ impl LeaderTracker {
     }
 
     /// Returns the current view of the leader.
-    pub fn leadership(&self) -> Leadership {
+    pub(crate) fn leadership(&self) -> Leadership {
         *self.leadership.borrow()
     }
 
     /// Subscribes to leadership changes.
-    pub fn watch_leadership(&self) -> channel::Receiver<Leadership> {
+    pub(crate) fn watch_leadership(&self) -> channel::Receiver<Leadership> {
         self.leadership.subscribe()
     }
 
     /// Returns true if this member is the leader and has applied all entries of earlier terms.
-    pub fn is_leader(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.leadership().is_leading
     }
 
     /// Returns the leader's peer, if another member is the leader.
-    pub fn leader_peer(&self) -> Option<Arc<transport::Peer>> {
+    pub(crate) fn leader_peer(&self) -> Option<Arc<transport::Peer>> {
         self.replica.peers.get(self.leadership().leader?)
     }
 
     /// Returns the term in which this member is the leader, judging by local state only.
-    pub fn leader_term(&self) -> Option<u64> {
+    pub(crate) fn leader_term(&self) -> Option<u64> {
         let Leadership { term, is_leading, .. } = self.leadership();
         let is_own = |vote: Vote| {
             *vote.leader_id().node_id() == self.replica.identity.member_id && vote.leader_id().term() == term
@@ -251,14 +251,14 @@ impl LeaderTracker {
     }
 
     /// Returns true if this member is the leader and the only voter. See the module documentation.
-    pub fn is_sole_voter_leader(&self) -> bool {
+    pub(crate) fn is_sole_voter_leader(&self) -> bool {
         self.replica.applier.sole_voter.load(Ordering::Acquire) && self.leader_term().is_some()
     }
 
     /// Awaits `response`, or returns `None` as soon as `leader` is no longer the leader. This
     /// avoids waiting for a dead or hung leader until the call times out, long after a new
     /// election.
-    pub async fn while_led_by<T>(&self, leader: u64, response: impl Future<Output = T>) -> Option<T> {
+    pub(crate) async fn while_led_by<T>(&self, leader: u64, response: impl Future<Output = T>) -> Option<T> {
         let mut leadership = self.watch_leadership();
         tokio::select! {
             biased;
@@ -268,7 +268,7 @@ impl LeaderTracker {
     }
 
     /// Waits up to `max_wait` for a leadership change.
-    pub async fn await_leader_change(&self, max_wait: Duration) {
+    pub(crate) async fn await_leader_change(&self, max_wait: Duration) {
         let mut leadership = self.watch_leadership();
         leadership.mark_unchanged();
         match tokio::time::timeout(max_wait, leadership.changed()).await {

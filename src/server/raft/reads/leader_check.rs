@@ -20,7 +20,7 @@ use crate::raft::replica::Replica;
 const YIELDS_MAX: usize = 16;
 
 /// Receives the start time of the round that confirmed leadership. Dropped if the check fails.
-pub type Waiter = rounds::Waiter<(), Duration>;
+pub(crate) type Waiter = rounds::Waiter<(), Duration>;
 
 /// Owns the queue of callers that wait for the next leadership check.
 pub(in crate::raft) struct LeaderChecks {
@@ -31,7 +31,7 @@ pub(in crate::raft) struct LeaderChecks {
 }
 
 impl LeaderChecks {
-    pub fn new(
+    pub(crate) fn new(
         replica: &Arc<Replica>,
         tracker: &Arc<LeaderTracker>,
         reads: &Arc<Reads>,
@@ -47,7 +47,7 @@ impl LeaderChecks {
     /// Any successor is elected after the returned time, and gives each lease its full TTL plus one
     /// election timeout. For one election timeout after the returned time, it is therefore safe to
     /// renew a lease for its full TTL.
-    pub async fn confirm_leadership(&self) -> Option<Duration> {
+    pub(crate) async fn confirm_leadership(&self) -> Option<Duration> {
         if self.tracker.is_sole_voter_leader() {
             return Some(self.replica.meter().clock.now());
         }
@@ -60,7 +60,7 @@ impl LeaderChecks {
     }
 
     /// Serves leadership checks. Runs once per member.
-    pub async fn run_leader_checks(&self, queue: mpsc::Receiver<Waiter>) {
+    pub(crate) async fn run_leader_checks(&self, queue: mpsc::Receiver<Waiter>) {
         rounds::run(&self.replica.meter().clock, queue, YIELDS_MAX, |waiters| self.serve_leader_checks(waiters)).await;
     }
 

@@ -52,7 +52,7 @@
 //! However, even a learner can acknowledge a write that the leader has not applied yet. Reads
 //! therefore skip the round only if there is no other member at all ([`Reads::can_skip_read_index`]).
 
-pub mod leader_check;
+pub(crate) mod leader_check;
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -85,13 +85,13 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The result of a ReadIndex round.
 #[derive(Clone, Copy, Debug)]
-pub struct ReadRound {
+pub(crate) struct ReadRound {
     /// The read index. A member may serve the read once it has applied this index.
     pub index: u64,
 }
 
 /// A read waiting for a round.
-pub type ReadWaiter = rounds::Waiter<(), ReadRound>;
+pub(crate) type ReadWaiter = rounds::Waiter<(), ReadRound>;
 
 /// The first quorum to respond to the last round that asked all voters, and the clock time at which
 /// that expires.
@@ -126,7 +126,7 @@ pub(super) struct Reads {
 }
 
 impl Reads {
-    pub fn new(replica: &Arc<Replica>, tracker: &Arc<LeaderTracker>, queue: mpsc::Sender<ReadWaiter>) -> Self {
+    pub(crate) fn new(replica: &Arc<Replica>, tracker: &Arc<LeaderTracker>, queue: mpsc::Sender<ReadWaiter>) -> Self {
         Self { replica: replica.clone(), tracker: tracker.clone(), queue, fastest_quorum: FastestQuorum::default() }
     }
 
@@ -135,7 +135,7 @@ impl Reads {
     ///
     /// # Errors
     /// [`Error::Stopped`] if the node shuts down.
-    pub async fn ready(&self) -> Result<(), Error> {
+    pub(crate) async fn ready(&self) -> Result<(), Error> {
         let round = self.next_round().await?;
         self.replica.await_applied_index(round.index).await
     }
@@ -148,7 +148,7 @@ impl Reads {
     /// # Errors
     /// [`Error::Timeout`] if no leader confirms its leadership in time, [`Error::TooManyRequests`]
     /// or [`Error::Stopped`].
-    pub async fn read_barrier(&self) -> Result<(), Error> {
+    pub(crate) async fn read_barrier(&self) -> Result<(), Error> {
         if self.can_skip_read_index() {
             return Ok(());
         }
@@ -164,7 +164,7 @@ impl Reads {
     ///
     /// # Errors
     /// [`Error::TooManyRequests`] if the queue is full, or [`Error::Stopped`].
-    pub async fn next_round(&self) -> Result<ReadRound, Error> {
+    pub(crate) async fn next_round(&self) -> Result<ReadRound, Error> {
         let (waiter, round) = oneshot::channel();
         self.queue.try_send(((), waiter)).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => Error::TooManyRequests,
@@ -174,7 +174,7 @@ impl Reads {
     }
 
     /// Runs rounds while reads are waiting. Runs once per member.
-    pub async fn run_read_rounds(&self, receiver: mpsc::Receiver<ReadWaiter>) {
+    pub(crate) async fn run_read_rounds(&self, receiver: mpsc::Receiver<ReadWaiter>) {
         rounds::run(&self.replica.meter().clock, receiver, 0, |reads| self.serve_reads(reads)).await;
     }
 
@@ -217,7 +217,7 @@ impl Reads {
     /// This serves callers that need no read index, without a round trip to the Raft task. The
     /// membership used may be one change behind the log. That is safe, because the quorums of
     /// consecutive memberships always intersect.
-    pub fn is_leadership_confirmed_by(&self, from: u64, vote: Option<peer::Ballot>) -> bool {
+    pub(crate) fn is_leadership_confirmed_by(&self, from: u64, vote: Option<peer::Ballot>) -> bool {
         let me = self.replica.identity.member_id;
         let is_for_me = self.tracker.leader_term().zip(vote).is_some_and(|(term, vote)| is_vote_for(vote, me, term));
         let membership = self.replica.raft.server_metrics().borrow_watched().membership_config.clone();
@@ -225,7 +225,7 @@ impl Reads {
     }
 
     /// Returns true if this member is the leader and no other member can have acknowledged a write.
-    pub fn can_skip_read_index(&self) -> bool {
+    pub(crate) fn can_skip_read_index(&self) -> bool {
         self.tracker.is_sole_voter_leader()
             && self.replica.applier.is_only_member.load(Ordering::Acquire)
             && !self.replica.log_store.has_other_members()
@@ -233,7 +233,7 @@ impl Reads {
 
     /// Returns the leader state, or `None` if this member is not the leader or has not committed an
     /// entry in its term.
-    pub async fn leader_state(&self) -> Option<LeaderState> {
+    pub(crate) async fn leader_state(&self) -> Option<LeaderState> {
         let applied_index = self.replica.applier.applied_index();
         let state = self.replica.raft.with_raft_state(|state| {
             let membership = state.membership_state.effective().clone();
@@ -248,7 +248,7 @@ impl Reads {
 
     /// Returns a read index for a follower's request, if the follower's vote and this leader form a
     /// quorum.
-    pub async fn index_confirmed_by(&self, from: u64, vote: Option<peer::Ballot>) -> Option<u64> {
+    pub(crate) async fn index_confirmed_by(&self, from: u64, vote: Option<peer::Ballot>) -> Option<u64> {
         let me = self.replica.identity.member_id;
         let LeaderState { term, committed, membership } = self.leader_state().await?;
         let is_confirmed =
@@ -258,7 +258,7 @@ impl Reads {
 
     /// Confirms leadership with a quorum, and returns an index that covers every write acknowledged
     /// before the call.
-    pub async fn confirmed_index(&self) -> Option<u64> {
+    pub(crate) async fn confirmed_index(&self) -> Option<u64> {
         let me = self.replica.identity.member_id;
         let LeaderState { term, committed, membership } = self.leader_state().await?;
         let membership = membership.membership();
@@ -309,7 +309,7 @@ fn is_vote_for(vote: peer::Ballot, member: u64, term: u64) -> bool {
 }
 
 /// Returns true if `members` form a majority in every configuration of `membership`.
-pub fn is_quorum(membership: &Membership, members: &BTreeSet<u64>) -> bool {
+pub(crate) fn is_quorum(membership: &Membership, members: &BTreeSet<u64>) -> bool {
     membership.get_joint_config().iter().all(|voters| voters.intersection(members).count() > voters.len() / 2)
 }
 

@@ -24,7 +24,7 @@
 //!   vote in that term again.
 //! - X casts no more votes in terms up to T.
 
-pub mod records;
+pub(crate) mod records;
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;
@@ -64,7 +64,7 @@ const BARRIER_INTERVAL: Duration = Duration::from_millis(500);
 const QUEUED_RECORD_READS_MAX: usize = 64;
 
 /// The chunks of a snapshot being sent.
-pub type ChunkStream = Pin<Box<dyn Stream<Item = peer::SnapshotRequest> + Send>>;
+pub(crate) type ChunkStream = Pin<Box<dyn Stream<Item = peer::SnapshotRequest> + Send>>;
 
 /// Serves resync requests. Its limits keep them from costing more than one recovering member needs.
 pub(super) struct ResyncServer {
@@ -81,7 +81,7 @@ pub(super) struct ResyncServer {
 }
 
 impl ResyncServer {
-    pub fn new(replica: &Arc<Replica>, proposer: &Arc<Proposer>) -> Self {
+    pub(crate) fn new(replica: &Arc<Replica>, proposer: &Arc<Proposer>) -> Self {
         Self {
             replica: replica.clone(),
             proposer: proposer.clone(),
@@ -97,7 +97,7 @@ impl ResyncServer {
     /// # Errors
     /// Fails if there is no such snapshot. If `index` is applied, this also triggers a snapshot for
     /// the peer's retry.
-    pub async fn handle_fetch(&self, request: peer::FetchRequest) -> Result<ChunkStream, Error> {
+    pub(crate) async fn handle_fetch(&self, request: peer::FetchRequest) -> Result<ChunkStream, Error> {
         let index = request.index;
         if index > self.replica.applier.applied_index() {
             return Err(Error::Fatal(format!("entry {index} is not applied on this member")));
@@ -126,7 +126,7 @@ impl ResyncServer {
     ///
     /// # Errors
     /// Fails if the rate limit is exceeded or there is no quorum.
-    pub async fn handle_barrier(&self) -> Result<u64, Error> {
+    pub(crate) async fn handle_barrier(&self) -> Result<u64, Error> {
         if !self.try_rate_limit(&self.last_barrier_at, BARRIER_INTERVAL) {
             return Err(Error::TooManyRequests);
         }
@@ -149,7 +149,7 @@ impl ResyncServer {
 }
 
 /// The client with which a member without usable data fetches a snapshot.
-pub struct ResyncClient {
+pub(crate) struct ResyncClient {
     member_id: u64,
     cluster_id: u64,
     /// The history of the corrupt data, which no peer of another history replaces.
@@ -162,13 +162,13 @@ pub struct ResyncClient {
 impl ResyncClient {
     /// Creates a client for the given member. While it is in use, the member's peer port must serve
     /// `Confirm` requests with [`ResyncClient::confirm`].
-    pub fn new(member_id: u64, cluster_id: u64, lineage: Option<Lineage>, dial: Arc<dyn Dial>) -> Self {
+    pub(crate) fn new(member_id: u64, cluster_id: u64, lineage: Option<Lineage>, dial: Arc<dyn Dial>) -> Self {
         Self { member_id, cluster_id, lineage, dial, secret: RandomState::new().hash_one(member_id) | 1 }
     }
 
     /// Responds to a peer's secret verification. Returns `None` for any other `Confirm` request,
     /// because this member has no vote to report.
-    pub fn confirm(&self, request: &peer::ConfirmRequest) -> Option<peer::ConfirmResponse> {
+    pub(crate) fn confirm(&self, request: &peer::ConfirmRequest) -> Option<peer::ConfirmResponse> {
         let envelope = request.envelope?;
         let is_addressed = (envelope.cluster_id, envelope.to) == (self.cluster_id, self.member_id);
         (is_addressed && request.shown.is_some()).then(|| confirm_secret(self.secret, request))
@@ -179,7 +179,7 @@ impl ResyncClient {
     ///
     /// # Errors
     /// Fails if no member of this cluster responds at `urls`, or there is no quorum.
-    pub async fn barrier(&self, urls: Vec<String>) -> io::Result<u64> {
+    pub(crate) async fn barrier(&self, urls: Vec<String>) -> io::Result<u64> {
         let envelope = Some(self.envelope_to(urls.clone()).await?);
         let (connection, request) =
             (transport::connection_to(self.dial.clone(), urls), peer::BarrierRequest { envelope });
@@ -214,7 +214,12 @@ impl ResyncClient {
     /// # Errors
     /// Fails if no member of this cluster responds at `urls`, if the peer has no such snapshot yet,
     /// or on I/O errors.
-    pub async fn fetch(&self, urls: Vec<String>, index: u64, snapshots: &Snapshots) -> io::Result<Arc<Manifest>> {
+    pub(crate) async fn fetch(
+        &self,
+        urls: Vec<String>,
+        index: u64,
+        snapshots: &Snapshots,
+    ) -> io::Result<Arc<Manifest>> {
         let envelope = Some(self.envelope_to(urls.clone()).await?);
         let request = peer::FetchRequest {
             envelope,

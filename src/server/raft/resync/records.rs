@@ -71,7 +71,7 @@ impl From<CallError> for Unfetched {
 }
 
 /// Returns true if a state at the main revision `revision` has applied all of `range`.
-pub fn is_applied(range: &Range<Revision>, revision: i64) -> bool {
+pub(crate) fn is_applied(range: &Range<Revision>, revision: i64) -> bool {
     range.end <= Revision { main: revision.saturating_add(1), sub: 0 }
 }
 
@@ -80,7 +80,7 @@ impl ResyncServer {
     ///
     /// # Errors
     /// Fails if the member is behind or busy, or on an I/O error.
-    pub async fn handle_records(&self, request: &RecordsRequest) -> Result<RecordsResponse, Error> {
+    pub(crate) async fn handle_records(&self, request: &RecordsRequest) -> Result<RecordsResponse, Error> {
         let mut run = RecordRun::new(requested_range(request));
         if run.range.is_empty() {
             return Ok(response_of(run, None));
@@ -119,7 +119,7 @@ pub(in crate::raft) struct RecordFetcher {
 impl RecordFetcher {
     /// Connects `dir` to the peers of `replica`, which dangles during the start. Must be called on the
     /// Raft thread. Does nothing in a simulation, which has no thread that could wait.
-    pub fn attach(dir: &DataFiles, replica: Weak<Replica>) {
+    pub(crate) fn attach(dir: &DataFiles, replica: Weak<Replica>) {
         if !cfg!(feature = "simulation") {
             dir.set_peers(Arc::new(Self { replica, runtime: Handle::current(), raft_thread: thread::current().id() }));
         }
@@ -184,7 +184,7 @@ impl ResyncClient {
     ///
     /// # Errors
     /// Fails if the member does not respond, or belongs to another history.
-    pub async fn reach(&self, id: Option<u64>, urls: &[String]) -> Result<Envelope, Unfetched> {
+    pub(crate) async fn reach(&self, id: Option<u64>, urls: &[String]) -> Result<Envelope, Unfetched> {
         let reported = self.envelope_to(urls.to_vec()).await.ok();
         let envelope = reported.or(id.map(|id| self.envelope(id))).ok_or(Unfetched::Unavailable)?;
         let request = request_for(Some(envelope), Range::default());
@@ -196,7 +196,12 @@ impl ResyncClient {
     ///
     /// # Errors
     /// See [`ResyncClient::reach`].
-    pub async fn records(&self, to: Envelope, urls: &[String], range: Range<Revision>) -> Result<RecordRun, Unfetched> {
+    pub(crate) async fn records(
+        &self,
+        to: Envelope,
+        urls: &[String],
+        range: Range<Revision>,
+    ) -> Result<RecordRun, Unfetched> {
         let request = request_for(Some(to), range.clone());
         let response = call_once(self.dial.clone(), urls.to_vec(), &request, CALL_TIMEOUT).await?;
         match self.lineage.as_ref().zip(response.lineage.as_ref()) {
@@ -209,7 +214,7 @@ impl ResyncClient {
     ///
     /// # Errors
     /// Fails if the member does not respond, or lacks that revision.
-    pub async fn hash(&self, to: Envelope, urls: &[String], revision: i64) -> Result<HashKvResponse, Unfetched> {
+    pub(crate) async fn hash(&self, to: Envelope, urls: &[String], revision: i64) -> Result<HashKvResponse, Unfetched> {
         let request = HashKvRequest { envelope: Some(to), revision };
         match call_once(self.dial.clone(), urls.to_vec(), &request, CALL_TIMEOUT).await {
             Err(CallError::Unknown(status)) if status.code() == Code::OutOfRange => Err(Unfetched::Compacted),
@@ -219,7 +224,7 @@ impl ResyncClient {
 
     /// Returns true if `envelope` is for this member, and its sender, whose address in the
     /// membership is `urls`, confirms the secret. See `guards::peer_auth`.
-    pub async fn authenticate(&self, envelope: &Envelope, urls: &[String]) -> bool {
+    pub(crate) async fn authenticate(&self, envelope: &Envelope, urls: &[String]) -> bool {
         if (envelope.cluster_id, envelope.to) != (self.cluster_id, self.member_id) {
             return false;
         }
@@ -230,7 +235,7 @@ impl ResyncClient {
     }
 
     /// Builds this member's response to a peer's request for records.
-    pub fn respond(&self, run: RecordRun) -> RecordsResponse {
+    pub(crate) fn respond(&self, run: RecordRun) -> RecordsResponse {
         response_of(run, self.lineage.clone())
     }
 }

@@ -13,7 +13,7 @@ use crate::raft::network;
 async fn client_and_snapshot(url: String, disk: &SimDisk) -> (network::RaftClient, snapshot::Snapshot) {
     let (wal, recovered) = open_wal(Arc::new(SimDisk::new()));
     let log_store = LogStore::new(wal, &recovered).unwrap();
-    let (identity, tcp) = (Arc::new(Identity::new(7, 8)), Arc::new(transport::TcpDialer));
+    let (identity, tcp) = (Arc::new(Identity::new(7, 8)), Arc::new(transport::dial::TcpDialer));
     let peers = Peers::new(identity, tcp, None, metrics(), Clock::system(), Duration::from_millis(100));
     let member = MemberInfo { peer_urls: vec![url], ..MemberInfo::default() };
     let client = Network(Arc::new(peers), log_store, Arc::new(Batcher::new(1))).new_client(9, &member).await;

@@ -248,7 +248,7 @@ async fn start_node_with_parts(
         applied_state: AppliedState::default(),
         snapshots,
         disk_space: Arc::new(DiskSpace::new(Arc::new(SimDisk::new()), Vec::new(), DiskReserve::Off)),
-        dial: Arc::new(transport::TcpDialer),
+        dial: Arc::new(transport::dial::TcpDialer),
         links: None,
         on_lease: Box::new(|_| ()),
         metrics: metrics(),

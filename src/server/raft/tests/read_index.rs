@@ -14,7 +14,8 @@ use super::*;
 use crate::raft::membership::Change;
 use crate::raft::reads::is_quorum;
 use crate::raft::transport::connection::encode_frame;
-use crate::raft::transport::{Dial, DialFuture, TcpDialer};
+use crate::raft::transport::dial::TcpDialer;
+use crate::raft::transport::{Dial, DialFuture};
 
 /// Starts a leader and adds an unreachable learner.
 async fn leader_with_dead_learner(disk: Arc<SimDisk>) -> Arc<Node> {

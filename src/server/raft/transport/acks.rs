@@ -33,7 +33,7 @@ impl Ack {
     /// Compares a member's vote term and last log id with this acknowledgement.
     ///
     /// A log whose last id is at least a committed id contains that entry (Raft thesis, §3.6.1).
-    pub fn missing_from(&self, term: u64, last: Option<LogId>) -> Option<RollbackEvidence> {
+    pub(crate) fn missing_from(&self, term: u64, last: Option<LogId>) -> Option<RollbackEvidence> {
         let required = if term <= self.term { self.matching.max(self.committed) } else { self.committed };
         match required {
             Some(acknowledged) if last < required => Some(RollbackEvidence::Entries { acknowledged, last }),
@@ -49,7 +49,7 @@ impl Ack {
 
 /// The evidence that a member was rolled back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RollbackEvidence {
+pub(crate) enum RollbackEvidence {
     /// The member's log ends before an entry that it acknowledged.
     Entries {
         /// The acknowledged entry.
@@ -107,13 +107,13 @@ struct State {
 
 impl Acks {
     /// Sets the members whose acknowledgements are recorded from now on.
-    pub fn track(&self, members: BTreeSet<u64>) {
+    pub(crate) fn track(&self, members: BTreeSet<u64>) {
         self.state.lock().tracked = members;
     }
 
     /// Records that `member`, if tracked, has the log of the leader of `term` on disk up to
     /// `matching`.
-    pub fn record(&self, member: u64, term: u64, matching: Option<LogId>) {
+    pub(crate) fn record(&self, member: u64, term: u64, matching: Option<LogId>) {
         let mut state = self.state.lock();
         if !state.tracked.contains(&member) {
             return;
@@ -134,14 +134,14 @@ impl Acks {
     }
 
     /// Returns the last entry that `member` has acknowledged to the leader of `term`.
-    pub fn matching(&self, member: u64, term: u64) -> Option<LogId> {
+    pub(crate) fn matching(&self, member: u64, term: u64) -> Option<LogId> {
         let ack = self.get(member);
         ack.matching.filter(|_| ack.term == term)
     }
 
     /// Returns all acknowledgements, for sending to another member. `committed` is any committed
     /// log id.
-    pub fn report(&self, committed: Option<LogId>) -> Vec<peer::Acknowledgement> {
+    pub(crate) fn report(&self, committed: Option<LogId>) -> Vec<peer::Acknowledgement> {
         let mut state = self.state.lock();
         let report = state.by_member.iter_mut().map(|(&member_id, ack)| {
             // With equal terms both ids are in one leader's log, so the smaller one is committed.
@@ -156,7 +156,7 @@ impl Acks {
     }
 
     /// Merges another member's report.
-    pub fn merge(&self, report: &[peer::Acknowledgement]) {
+    pub(crate) fn merge(&self, report: &[peer::Acknowledgement]) {
         let by_member = &mut self.state.lock().by_member;
         for reported in report {
             if by_member.len() >= MEMBERS_MAX && !by_member.contains_key(&reported.member_id) {
@@ -177,7 +177,7 @@ impl Acks {
     }
 
     /// Records that another member was rolled back, and logs it once.
-    pub fn mark_rolled_back(&self, member: u64) {
+    pub(crate) fn mark_rolled_back(&self, member: u64) {
         if self.state.lock().rolled_back.insert(member) {
             tracing::error!(
                 member = format!("{member:x}"),
@@ -189,19 +189,19 @@ impl Acks {
     }
 
     /// Returns the other members that are rolled back.
-    pub fn rolled_back(&self) -> Vec<u64> {
+    pub(crate) fn rolled_back(&self) -> Vec<u64> {
         self.state.lock().rolled_back.iter().copied().collect()
     }
 
     /// Records that this member was rolled back. Only the first evidence is kept.
-    pub fn record_own_rollback(&self, evidence: RollbackEvidence) {
+    pub(crate) fn record_own_rollback(&self, evidence: RollbackEvidence) {
         if self.own_rollback.set(evidence).is_ok() {
             self.detected.notify_one();
         }
     }
 
     /// Returns the evidence, if this member was rolled back.
-    pub fn own_rollback(&self) -> Option<RollbackEvidence> {
+    pub(crate) fn own_rollback(&self) -> Option<RollbackEvidence> {
         self.own_rollback.get().copied()
     }
 }

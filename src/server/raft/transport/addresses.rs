@@ -13,7 +13,7 @@ const DISCOVERED_URLS_MAX: usize = 8;
 
 /// The URLs of one member.
 #[derive(Debug, Default)]
-pub struct Addresses {
+pub(crate) struct Addresses {
     advertised: ArcSwap<Vec<String>>,
     // URLs reported by other members since the advertised URLs last changed.
     discovered: Mutex<Vec<String>>,
@@ -23,17 +23,17 @@ pub struct Addresses {
 
 impl Addresses {
     /// Creates the list from the peer URLs in the membership.
-    pub fn new(advertised: Vec<String>) -> Self {
+    pub(crate) fn new(advertised: Vec<String>) -> Self {
         Self { advertised: ArcSwap::from_pointee(advertised), ..Self::default() }
     }
 
     /// Returns the peer URLs in the membership.
-    pub fn advertised(&self) -> Arc<Vec<String>> {
+    pub(crate) fn advertised(&self) -> Arc<Vec<String>> {
         self.advertised.load_full()
     }
 
     /// Sets the peer URLs from the membership. A change discards the fallback URLs.
-    pub fn set_advertised(&self, urls: &[String]) {
+    pub(crate) fn set_advertised(&self, urls: &[String]) {
         if **self.advertised.load() != urls {
             self.advertised.store(Arc::new(urls.to_vec()));
             self.discovered.lock().clear();
@@ -42,7 +42,7 @@ impl Addresses {
     }
 
     /// Adds fallback URLs reported by another member.
-    pub fn add_discovered(&self, urls: Vec<String>) {
+    pub(crate) fn add_discovered(&self, urls: Vec<String>) {
         let (advertised, mut discovered) = (self.advertised.load(), self.discovered.lock());
         for url in urls {
             if discovered.len() < DISCOVERED_URLS_MAX && !advertised.contains(&url) && !discovered.contains(&url) {
@@ -52,17 +52,17 @@ impl Addresses {
     }
 
     /// Records that a dial reached the wrong member, so that the next dial starts at the next URL.
-    pub fn record_miss(&self) {
+    pub(crate) fn record_miss(&self) {
         self.misses.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns true if a dial has reached the wrong member since the advertised URLs last changed.
-    pub fn has_missed(&self) -> bool {
+    pub(crate) fn has_missed(&self) -> bool {
         self.misses.load(Ordering::Relaxed) > 0
     }
 
     /// Returns all URLs in the order in which to dial them.
-    pub fn dial_order(&self) -> Vec<String> {
+    pub(crate) fn dial_order(&self) -> Vec<String> {
         let mut urls = self.advertised().to_vec();
         urls.extend(self.discovered.lock().iter().cloned());
         let misses = self.misses.load(Ordering::Relaxed) % urls.len().max(1);

@@ -17,13 +17,13 @@ use openraft::vote::RaftLeaderId as _;
 pub struct Malformed(pub String);
 
 /// Encodes a vote.
-pub fn encode_vote(vote: &Vote) -> peer::Ballot {
+pub(crate) fn encode_vote(vote: &Vote) -> peer::Ballot {
     let leader = vote.leader_id();
     peer::Ballot { term: leader.term(), member_id: *leader.node_id(), committed: vote.is_committed() }
 }
 
 /// Decodes a vote. Fails if it is missing or its term is out of range.
-pub fn decode_vote(ballot: Option<peer::Ballot>) -> Result<Vote, Malformed> {
+pub(crate) fn decode_vote(ballot: Option<peer::Ballot>) -> Result<Vote, Malformed> {
     let ballot = ballot.ok_or_else(|| Malformed("no vote".to_owned()))?;
     if ballot.term > INDEX_MAX {
         return Err(Malformed(format!("a vote in term {} is out of range", ballot.term)));
@@ -36,12 +36,12 @@ pub fn decode_vote(ballot: Option<peer::Ballot>) -> Result<Vote, Malformed> {
 }
 
 /// Encodes a log ID.
-pub fn encode_log_id(id: LogId) -> peer::LogId {
+pub(crate) fn encode_log_id(id: LogId) -> peer::LogId {
     peer::LogId { term: id.leader_id.term, index: id.index }
 }
 
 /// Decodes a log ID. Does not check its range.
-pub fn decode_log_id(id: peer::LogId) -> LogId {
+pub(crate) fn decode_log_id(id: peer::LogId) -> LogId {
     log_id(id.term, id.index)
 }
 
@@ -55,7 +55,7 @@ fn check_ids(ids: impl IntoIterator<Item = Option<LogId>>) -> Result<(), Malform
 }
 
 /// Encodes an AppendEntries request. On a stream, only the first request has an envelope.
-pub fn encode_append(
+pub(crate) fn encode_append(
     envelope: Option<peer::Envelope>,
     request: AppendEntriesRequest<TypeConfig>,
 ) -> peer::AppendRequest {
@@ -77,7 +77,7 @@ fn encode_entry(entry: Entry) -> peer::Entry {
 
 /// Decodes an AppendEntries request. Fails on an invalid vote, log ID or entry, or if the entries
 /// are not consecutive.
-pub fn decode_append(request: peer::AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, Malformed> {
+pub(crate) fn decode_append(request: peer::AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, Malformed> {
     if request.is_commit_notice && !request.entries.is_empty() {
         return Err(Malformed("a commit notice with entries".to_owned()));
     }
@@ -111,13 +111,13 @@ fn decode_entry(entry: peer::Entry) -> Result<Entry, Malformed> {
 }
 
 /// Returns the last log ID that a follower has after it accepts `request`.
-pub fn last_log_id(request: &peer::AppendRequest) -> Option<LogId> {
+pub(crate) fn last_log_id(request: &peer::AppendRequest) -> Option<LogId> {
     let newest = request.entries.last().map(|entry| log_id(entry.term, entry.index));
     newest.or(request.previous.map(decode_log_id))
 }
 
 /// Returns the total payload size of `request`, for flow control.
-pub fn payload_bytes(request: &peer::AppendRequest) -> usize {
+pub(crate) fn payload_bytes(request: &peer::AppendRequest) -> usize {
     request.entries.iter().map(|entry| entry.payload.len()).sum()
 }
 
@@ -144,7 +144,7 @@ pub fn decode_append_response(response: peer::AppendResponse) -> Result<AppendRe
 }
 
 /// Encodes a vote or pre-vote request.
-pub fn encode_vote_request(
+pub(crate) fn encode_vote_request(
     envelope: Option<peer::Envelope>,
     request: VoteRequest<TypeConfig>,
     pre_vote: bool,
@@ -162,7 +162,7 @@ pub fn encode_vote_request(
 ///
 /// A request does not name the leader that authorized a transfer, so the leader of `own_vote` is
 /// assumed. That leader's lease is safe from an earlier leader's target, whose term is too low.
-pub fn decode_vote_request(
+pub(crate) fn decode_vote_request(
     request: peer::VoteRequest,
     own_vote: Option<Vote>,
 ) -> Result<VoteRequest<TypeConfig>, Malformed> {
@@ -187,7 +187,7 @@ pub fn decode_vote_response(response: peer::VoteResponse) -> Result<VoteResponse
 }
 
 /// Encodes a leadership transfer request.
-pub fn encode_transfer(
+pub(crate) fn encode_transfer(
     envelope: Option<peer::Envelope>,
     request: &TransferLeaderRequest<TypeConfig>,
 ) -> peer::TransferLeaderRequest {
@@ -200,7 +200,9 @@ pub fn encode_transfer(
 }
 
 /// Decodes a leadership transfer request. Fails on an invalid vote.
-pub fn decode_transfer(request: peer::TransferLeaderRequest) -> Result<TransferLeaderRequest<TypeConfig>, Malformed> {
+pub(crate) fn decode_transfer(
+    request: peer::TransferLeaderRequest,
+) -> Result<TransferLeaderRequest<TypeConfig>, Malformed> {
     let from = decode_vote(request.from_leader)?;
     Ok(TransferLeaderRequest::new(from, request.to_member, request.last.map(decode_log_id)))
 }

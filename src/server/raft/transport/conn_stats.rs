@@ -59,23 +59,23 @@ impl ConnStats {
     }
 
     /// Returns how long the peer has been continuously connected, or `None` if it is disconnected.
-    pub fn connected_for(&self) -> Option<Duration> {
+    pub(crate) fn connected_for(&self) -> Option<Duration> {
         let since = self.connected_since_ms.load(Ordering::Acquire).checked_sub(1)?;
         Some(self.clock.now().saturating_sub(Duration::from_millis(since)))
     }
 
     /// Returns the time since the last connection closed, or `None` if one is open or none ever was.
-    pub fn disconnected_for(&self) -> Option<Duration> {
+    pub(crate) fn disconnected_for(&self) -> Option<Duration> {
         self.disconnected_at.lock().map(|at| at.elapsed())
     }
 
     /// Returns true if the peer has responded, and has neither disconnected nor fallen silent since.
-    pub fn is_active(&self) -> bool {
+    pub(crate) fn is_active(&self) -> bool {
         *self.is_active.lock()
     }
 
     /// Marks the peer as active after a response, unless the last connection has closed meanwhile.
-    pub fn activate(&self) {
+    pub(crate) fn activate(&self) {
         let mut is_active = self.is_active.lock();
         if !*is_active && self.open_count.load(Ordering::Acquire) > 0 {
             *is_active = true;
@@ -85,7 +85,7 @@ impl ConnStats {
     }
 
     /// Marks the peer as inactive until its next response.
-    pub fn deactivate(&self) {
+    pub(crate) fn deactivate(&self) {
         let mut is_active = self.is_active.lock();
         if std::mem::take(&mut *is_active) {
             tracing::warn!("peer-id" = format!("{:x}", self.id), "peer became inactive (message send to peer failed)");

@@ -57,7 +57,7 @@ pub fn connect_timeout(dial: &dyn Dial) -> Duration {
 }
 
 /// Like [`response_timeout`], but for the first request on a connection.
-pub fn first_response_timeout(dial: &dyn Dial) -> Duration {
+pub(crate) fn first_response_timeout(dial: &dyn Dial) -> Duration {
     response_timeout(dial) * 4
 }
 
@@ -87,7 +87,7 @@ pub async fn connect(url: &Url) -> io::Result<Box<dyn Io>> {
 ///
 /// # Errors
 /// Fails if name resolution, binding or the connection fails.
-pub async fn connect_from(source: Option<IpAddr>, url: &Url, timeout: Duration) -> io::Result<Box<dyn Io>> {
+pub(crate) async fn connect_from(source: Option<IpAddr>, url: &Url, timeout: Duration) -> io::Result<Box<dyn Io>> {
     connect_observed(source, url, timeout, &|| ()).await
 }
 
@@ -95,7 +95,7 @@ pub async fn connect_from(source: Option<IpAddr>, url: &Url, timeout: Duration) 
 ///
 /// # Errors
 /// See [`connect_from`].
-pub async fn connect_observed(
+pub(crate) async fn connect_observed(
     source: Option<IpAddr>,
     url: &Url,
     timeout: Duration,

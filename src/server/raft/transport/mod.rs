@@ -10,15 +10,15 @@
 //! `raft::network` uses it on behalf of openraft; `forward` and `reads` use it for this
 //! member's own requests.
 
-pub mod acks;
-pub mod addresses;
+pub(crate) mod acks;
+pub(crate) mod addresses;
 pub mod codec;
-pub mod conn_stats;
+pub(crate) mod conn_stats;
 pub mod connection;
 pub mod dial;
 mod peer;
 pub mod release;
-pub mod restore_digest;
+pub(crate) mod restore_digest;
 mod tie_break;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,28 +27,28 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use kelson_base::clock::Clock;
+use kelson_base::metrics::Metrics;
+use kelson_base::proto::peer::{ConfirmRequest, ConfirmResponse, MembersResponse};
+use kelson_store::persist::raft_types::{MemberInfo, Membership};
 use parking_lot::RwLock;
 use tokio::sync::{Notify, watch as channel};
 use tonic::Code;
 
 use super::Identity;
 use acks::Acks;
-use kelson_base::clock::Clock;
-use kelson_base::metrics::Metrics;
-use kelson_base::proto::peer::{ConfirmRequest, ConfirmResponse, MembersResponse};
-use kelson_store::persist::raft_types::{MemberInfo, Membership};
 use tie_break::TieBreak;
 
 pub use conn_stats::Io;
-pub use connection::{CallError, MESSAGE_BYTES_MAX};
-pub use dial::{
-    Dial, DialFuture, OnRefusal, TcpDialer, connect, connect_from, connect_observed, connect_timeout,
-    first_response_timeout, response_timeout,
-};
-pub use peer::{Peer, call_once, connection_to, fetch_members};
+pub(crate) use connection::CallError;
+pub use connection::MESSAGE_BYTES_MAX;
+pub use dial::{Dial, DialFuture, connect, connect_timeout, response_timeout};
+pub(crate) use dial::{OnRefusal, connect_observed, first_response_timeout};
+pub use peer::{Peer, call_once};
+pub(crate) use peer::{connection_to, fetch_members};
 
 /// The Raft group ID in every message. There is only one group.
-pub const GROUP: u32 = 0;
+pub(crate) const GROUP: u32 = 0;
 /// etcd's error text for a removed member. Peers match on it, and the member exits with it.
 pub const REMOVED: &str = "the member has been permanently removed from the cluster";
 /// Maximum number of peers known only from other members' lists. Normally there are just a few,
@@ -66,22 +66,22 @@ pub struct Links {
 
 impl Links {
     /// Drops all messages from member `from` to member `to`.
-    pub fn cut(&self, from: u64, to: u64) {
+    pub(crate) fn cut(&self, from: u64, to: u64) {
         self.cut.write().insert((from, to));
     }
 
     /// Restores all links.
-    pub fn heal(&self) {
+    pub(crate) fn heal(&self) {
         self.cut.write().clear();
     }
 
     /// Returns true if messages from `from` reach `to`.
-    pub fn is_open(&self, from: u64, to: u64) -> bool {
+    pub(crate) fn is_open(&self, from: u64, to: u64) -> bool {
         !self.cut.read().contains(&(from, to))
     }
 
     /// Sets whether warnings about unreachable members are suppressed.
-    pub fn set_quiet(&self, is_quiet: bool) {
+    pub(crate) fn set_quiet(&self, is_quiet: bool) {
         self.is_quiet.store(is_quiet, Ordering::Relaxed);
     }
 }
@@ -146,12 +146,12 @@ impl Peers {
     }
 
     /// Returns the secret that this process sends to member `id` only. Never 0.
-    pub fn secret_for(&self, id: u64) -> u64 {
+    pub(crate) fn secret_for(&self, id: u64) -> u64 {
         self.secrets.hash_one(id) | 1
     }
 
     /// Returns true once enough peers have confirmed that this member was removed from the cluster.
-    pub fn is_removal_confirmed(&self) -> bool {
+    pub(crate) fn is_removal_confirmed(&self) -> bool {
         self.removal_confirmed.load(Ordering::Acquire)
     }
 
@@ -164,7 +164,7 @@ impl Peers {
     ///
     /// A new member may be removed before its log names any peer. It asks the discovered peers
     /// instead, and stays if any of them lists it.
-    pub async fn check_still_member(&self, timeout: Duration) {
+    pub(crate) async fn check_still_member(&self, timeout: Duration) {
         let (me, listed) = (self.identity.member_id, self.confirmed_peers());
         let is_new = listed.is_empty();
         let others = if is_new { self.all() } else { listed };
@@ -192,7 +192,7 @@ impl Peers {
     /// report suffices unless another peer still accepts it. An impostor at a dead member's address
     /// thus cannot stop a member whose removal no leader has started, or that other peers still
     /// rely on.
-    pub async fn check_removal_applied(&self) {
+    pub(crate) async fn check_removal_applied(&self) {
         let calls = self.confirmed_peers().into_iter().map(|peer| async move {
             let request = ConfirmRequest { envelope: peer.envelope(), ..ConfirmRequest::default() };
             peer.call_control(peer.response_timeout, &request).await
@@ -208,13 +208,13 @@ impl Peers {
     }
 
     /// Probes every peer, like etcd's prober, and keeps its connections open.
-    pub async fn probe(&self) {
+    pub(crate) async fn probe(&self) {
         futures_util::future::join_all(self.all().into_iter().map(Peer::probe)).await;
     }
 
     /// Returns the peer for member `id`, creating it or updating its URLs from `info`. Must be
     /// called on the runtime that drives the connections.
-    pub fn get_or_add(&self, id: u64, info: &MemberInfo) -> Arc<Peer> {
+    pub(crate) fn get_or_add(&self, id: u64, info: &MemberInfo) -> Arc<Peer> {
         if let Some(peer) = self.peers.read().get(&id) {
             peer.is_unconfirmed.store(false, Ordering::Release);
             peer.addresses.set_advertised(&info.peer_urls);
@@ -228,7 +228,7 @@ impl Peers {
     }
 
     /// Returns a channel that is signalled when a peer is added or has restarted.
-    pub fn watch_new_peers(&self) -> channel::Receiver<()> {
+    pub(crate) fn watch_new_peers(&self) -> channel::Receiver<()> {
         self.peer_added.subscribe()
     }
 
@@ -238,7 +238,7 @@ impl Peers {
     /// The list may come from an impostor that invents members, so there are at most
     /// `UNCONFIRMED_PEERS_MAX` unconfirmed peers. At the limit, the sender being looked up
     /// (`is_sender`) evicts the longest-idle unconfirmed peer, and other members are ignored.
-    pub fn add_discovered(&self, id: u64, peer_urls: Vec<String>, is_sender: bool) {
+    pub(crate) fn add_discovered(&self, id: u64, peer_urls: Vec<String>, is_sender: bool) {
         if let Some(known) = self.get(id) {
             known.addresses.add_discovered(peer_urls);
             known.is_discovered.store(true, Ordering::Release);
@@ -272,7 +272,7 @@ impl Peers {
     }
 
     /// Returns true if a snapshot is being sent to any peer.
-    pub fn is_sending_snapshot(&self) -> bool {
+    pub(crate) fn is_sending_snapshot(&self) -> bool {
         self.peers.read().values().any(|peer| peer.metrics.snapshots_sent.inflight.get() > 0)
     }
 
@@ -317,6 +317,7 @@ impl Peers {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::raft::transport::dial::TcpDialer;
     use kelson_base::logging::capture_logs;
 
     fn membership(ids: &[u64]) -> Membership {

@@ -13,12 +13,12 @@ const PREVIOUS_ENTRY_FORMAT: u32 = 3;
 
 /// Returns true if `response` comes from a release that is too old. A member that is still repairing
 /// its data reports neither a format nor a vote, and the first release reports only the vote.
-pub fn is_outdated(response: &ConfirmResponse) -> bool {
+pub(crate) fn is_outdated(response: &ConfirmResponse) -> bool {
     response.entry_format < PREVIOUS_ENTRY_FORMAT && (response.entry_format != 0 || response.vote.is_some())
 }
 
 /// States that `member` is too old, and names the ways on.
-pub fn describe_outdated(member: &str) -> String {
+pub(crate) fn describe_outdated(member: &str) -> String {
     format!(
         "member {member} runs a release before {PREVIOUS_RELEASE}, and cannot share a cluster with this one: upgrade \
          all members to {PREVIOUS_RELEASE} first, or stop them all and start them with this release"

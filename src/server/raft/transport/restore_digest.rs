@@ -25,7 +25,7 @@ const FORMAT: &str = "1";
 
 /// The first 128 bits of a SHA-256 digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Origin(u128);
+pub(crate) struct Origin(u128);
 
 impl Origin {
     /// Digests a restored state at Raft position `first`: records, revisions, leases, alarms, users
@@ -34,7 +34,7 @@ impl Origin {
     ///
     /// # Errors
     /// Those of [`Store::hash_kv`].
-    pub fn compute(store: &Store, first: LogId) -> Result<Self, state::Error> {
+    pub(crate) fn compute(store: &Store, first: LogId) -> Result<Self, state::Error> {
         let mut digest = Context::new(&SHA256);
         digest.update(&first.leader_id.term.to_be_bytes());
         digest.update(&first.index.to_be_bytes());
@@ -44,22 +44,22 @@ impl Origin {
     }
 
     /// Encodes the origin for peer messages.
-    pub fn to_wire(self) -> Bytes {
+    pub(crate) fn to_wire(self) -> Bytes {
         Bytes::copy_from_slice(&self.0.to_be_bytes())
     }
 
     /// Decodes the origin in a peer message. Returns `None` if the sender has no origin.
-    pub fn from_wire(bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn from_wire(bytes: &[u8]) -> Option<Self> {
         Some(Self(u128::from_be_bytes(bytes.try_into().ok()?)))
     }
 
     /// Returns the contents of the origin file.
-    pub fn to_file(self) -> String {
+    pub(crate) fn to_file(self) -> String {
         format!("{FORMAT} {self} {:08x}\n", crc32c::crc32c(&self.0.to_be_bytes()))
     }
 
     /// Parses the origin file. Returns `None` if it is corrupt or has an unknown format.
-    pub fn from_file(bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn from_file(bytes: &[u8]) -> Option<Self> {
         let digest = std::str::from_utf8(bytes).ok()?.split(' ').nth(1)?;
         let origin = Self(u128::from_str_radix(digest, 16).ok()?);
         (origin.to_file().as_bytes() == bytes).then_some(origin)

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 const PERIOD_ELECTION_TIMEOUTS: u32 = 4;
 
 /// One member's record of recent pre-votes. Each `term` is the one that the pre-vote proposes.
-pub struct TieBreak {
+pub(crate) struct TieBreak {
     window: Duration,
     period: Duration,
     state: Mutex<State>,
@@ -43,7 +43,7 @@ struct Contest {
 
 impl TieBreak {
     /// Creates an empty record. The window equals the time that openraft allows for a vote.
-    pub fn new(election_timeout: Duration) -> Self {
+    pub(crate) fn new(election_timeout: Duration) -> Self {
         Self {
             window: election_timeout * 2 / 5,
             period: election_timeout * PERIOD_ELECTION_TIMEOUTS,
@@ -52,7 +52,7 @@ impl TieBreak {
     }
 
     /// Records that this member requests a pre-vote. Returns false if it has yielded instead.
-    pub fn try_campaign(&self, term: u64, now: Instant) -> bool {
+    pub(crate) fn try_campaign(&self, term: u64, now: Instant) -> bool {
         if self.has_yielded(term, now) {
             return false;
         }
@@ -61,14 +61,14 @@ impl TieBreak {
     }
 
     /// Returns true while this member leaves `term` to a rival.
-    pub fn has_yielded(&self, term: u64, now: Instant) -> bool {
+    pub(crate) fn has_yielded(&self, term: u64, now: Instant) -> bool {
         let state = self.state.lock();
         let contest = state.contest.as_ref().filter(|contest| contest.term == term);
         contest.is_some_and(|contest| contest.has_yielded && now < contest.since + self.window)
     }
 
     /// Decides on a pre-vote that Raft would grant. Returns false to reject it.
-    pub fn try_grant(&self, term: u64, outranks_rival: bool, now: Instant) -> bool {
+    pub(crate) fn try_grant(&self, term: u64, outranks_rival: bool, now: Instant) -> bool {
         let mut state = self.state.lock();
         let is_campaigning = state.own.is_some_and(|(own_term, at)| own_term == term && now < at + self.window);
         state.contest.take_if(|contest| contest.term != term || now >= contest.since + self.period);

@@ -10,16 +10,16 @@ const LISTED_MAX: usize = 16;
 
 /// The subjectAltName extension.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct AltNames {
+pub(crate) struct AltNames {
     pub dns: Vec<String>,
-    pub ips: Vec<IpAddr>,
-    pub emails: Vec<String>,
-    pub uris: Vec<String>,
+    pub(crate) ips: Vec<IpAddr>,
+    pub(crate) emails: Vec<String>,
+    pub(crate) uris: Vec<String>,
 }
 
 impl AltNames {
     /// Parses the extension's value, skipping other types of names.
-    pub fn parse(value: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(value: &[u8]) -> Option<Self> {
         let mut names = Self::default();
         for name in decode_list(value)? {
             match name {
@@ -35,7 +35,7 @@ impl AltNames {
     }
 
     /// The number of names of all four types.
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.dns.len() + self.ips.len() + self.emails.len() + self.uris.len()
     }
 
@@ -43,7 +43,7 @@ impl AltNames {
     ///
     /// # Errors
     /// Go's message.
-    pub fn verify_host(&self, host: &str) -> Result<(), String> {
+    pub(crate) fn verify_host(&self, host: &str) -> Result<(), String> {
         let unbracketed = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
         let valid: Vec<String> = match unbracketed.parse::<IpAddr>() {
             Ok(ip) if self.ips.iter().any(|own| own.to_canonical() == ip.to_canonical()) => return Ok(()),
@@ -65,7 +65,7 @@ impl AltNames {
 }
 
 /// Decodes an address of 4 or 16 octets.
-pub fn ip_address(octets: &[u8]) -> Option<IpAddr> {
+pub(crate) fn ip_address(octets: &[u8]) -> Option<IpAddr> {
     let v4 = <[u8; 4]>::try_from(octets).map(IpAddr::from);
     v4.or_else(|_| <[u8; 16]>::try_from(octets).map(IpAddr::from)).ok()
 }

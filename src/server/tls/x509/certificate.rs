@@ -18,7 +18,7 @@ const BMP_STRING: u8 = 30;
 
 /// A well-formed certificate. Parsing says nothing about trust.
 #[derive(Debug)]
-pub struct Certificate {
+pub(crate) struct Certificate {
     /// The complete encoding.
     pub der: Vec<u8>,
     /// 1, 2 or 3.
@@ -30,9 +30,9 @@ pub struct Certificate {
     /// The encoded name.
     pub subject: Vec<u8>,
     /// The subject's last common name, or "".
-    pub common_name: String,
+    pub(crate) common_name: String,
     /// Unix seconds.
-    pub not_before: i64,
+    pub(crate) not_before: i64,
     /// Unix seconds.
     pub not_after: i64,
     pub key: PublicKey,
@@ -49,12 +49,12 @@ impl Certificate {
     ///
     /// # Errors
     /// The field that is malformed.
-    pub fn parse(der: &[u8]) -> Result<Self, String> {
+    pub(crate) fn parse(der: &[u8]) -> Result<Self, String> {
         Self::parse_fields(der).map_err(|reason| format!("x509: {reason}"))
     }
 
     /// Returns true if `der` has the outer structure of a certificate, whatever its fields contain.
-    pub fn has_envelope(der: &[u8]) -> bool {
+    pub(crate) fn has_envelope(der: &[u8]) -> bool {
         decode::<Signed<'_>>(der).is_some()
     }
 
@@ -98,7 +98,7 @@ impl Certificate {
     ///
     /// # Errors
     /// The signature is wrong, or its algorithm or the key is unsupported.
-    pub fn verify_signature(&self, key: &PublicKey) -> Result<(), String> {
+    pub(crate) fn verify_signature(&self, key: &PublicKey) -> Result<(), String> {
         let algorithm = self.algorithm.ok_or(
             "x509: insecure or unsupported signature algorithm; expected SHA-256, SHA-384, SHA-512 or Ed25519",
         )?;

@@ -13,7 +13,7 @@ use super::syntax::{is_domain, mailbox, uri_host};
 
 /// The nameConstraints extension.
 #[derive(Debug)]
-pub struct NameConstraints {
+pub(crate) struct NameConstraints {
     permitted: Subtrees,
     excluded: Subtrees,
 }
@@ -37,7 +37,7 @@ struct Network {
 
 impl NameConstraints {
     /// Parses the extension's value.
-    pub fn parse(value: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(value: &[u8]) -> Option<Self> {
         let schema::NameConstraints { permitted, excluded } = decode(value)?;
         let constraints = Self {
             permitted: Subtrees::parse(permitted.into_iter().flatten(), false)?,
@@ -47,12 +47,12 @@ impl NameConstraints {
     }
 
     /// Returns true if a constraint has a type that is not evaluated, such as directoryName.
-    pub fn has_other_types(&self) -> bool {
+    pub(crate) fn has_other_types(&self) -> bool {
         self.permitted.has_other_types || self.excluded.has_other_types
     }
 
     /// The number of evaluated constraints.
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         let count = |trees: &Subtrees| trees.dns.len() + trees.emails.len() + trees.uris.len() + trees.networks.len();
         count(&self.permitted) + count(&self.excluded)
     }
@@ -61,7 +61,7 @@ impl NameConstraints {
     ///
     /// # Errors
     /// The first name that is not allowed. A malformed name fails even if its type is unconstrained.
-    pub fn check(&self, names: &AltNames) -> Result<(), String> {
+    pub(crate) fn check(&self, names: &AltNames) -> Result<(), String> {
         self.permitted.check(names)?;
         self.excluded.check(names)
     }

@@ -34,33 +34,33 @@ const KEY_CERT_SIGN: usize = 5;
 
 /// The role in which a chain is presented.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Usage {
+pub(crate) enum Usage {
     Client,
     Server,
 }
 
 /// The extensions of one certificate. The default stands for no extensions. Policies stay encoded.
 #[derive(Debug, Default)]
-pub struct Extensions {
+pub(crate) struct Extensions {
     /// `None` without basicConstraints.
-    pub is_ca: Option<bool>,
+    pub(crate) is_ca: Option<bool>,
     /// The number of intermediates allowed below this CA.
-    pub path_length: Option<usize>,
+    pub(crate) path_length: Option<usize>,
     /// Set if keyUsage lists usages, but not keyCertSign.
-    pub forbids_cert_sign: bool,
+    pub(crate) forbids_cert_sign: bool,
     extended_usages: Vec<ObjectIdentifier>,
-    pub alt_names: AltNames,
-    pub name_constraints: Option<NameConstraints>,
-    pub subject_key_id: Vec<u8>,
-    pub authority_key_id: Vec<u8>,
+    pub(crate) alt_names: AltNames,
+    pub(crate) name_constraints: Option<NameConstraints>,
+    pub(crate) subject_key_id: Vec<u8>,
+    pub(crate) authority_key_id: Vec<u8>,
     pub policies: BTreeSet<Vec<u8>>,
     /// Pairs of the issuer's policy and the subject's.
-    pub policy_mappings: Vec<(Vec<u8>, Vec<u8>)>,
-    pub require_explicit_policy: Option<usize>,
-    pub inhibit_policy_mapping: Option<usize>,
-    pub inhibit_any_policy: Option<usize>,
+    pub(crate) policy_mappings: Vec<(Vec<u8>, Vec<u8>)>,
+    pub(crate) require_explicit_policy: Option<usize>,
+    pub(crate) inhibit_policy_mapping: Option<usize>,
+    pub(crate) inhibit_any_policy: Option<usize>,
     /// Set if a critical extension is not evaluated. No path may contain such a certificate.
-    pub has_unhandled_critical: bool,
+    pub(crate) has_unhandled_critical: bool,
 }
 
 impl Extensions {
@@ -68,7 +68,7 @@ impl Extensions {
     ///
     /// # Errors
     /// The extension that is malformed, repeated or wrongly marked critical.
-    pub fn parse<'a>(list: impl Iterator<Item = Extension<'a>>) -> Result<Self, String> {
+    pub(crate) fn parse<'a>(list: impl Iterator<Item = Extension<'a>>) -> Result<Self, String> {
         let (mut extensions, mut seen) = (Self::default(), HashSet::new());
         for Extension { id: Oid(id), is_critical, value } in list {
             if !seen.insert(id.clone()) {
@@ -80,7 +80,7 @@ impl Extensions {
     }
 
     /// Returns true if extendedKeyUsage is absent or includes `usage`.
-    pub fn allows(&self, usage: Usage) -> bool {
+    pub(crate) fn allows(&self, usage: Usage) -> bool {
         let wanted = match usage {
             Usage::Client => CLIENT_AUTH,
             Usage::Server => SERVER_AUTH,

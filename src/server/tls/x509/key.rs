@@ -13,9 +13,9 @@ use super::schema::{
 };
 
 /// The supported sizes of an RSA modulus. Go's minimum is 1024 bits.
-pub const RSA_BITS: RangeInclusive<usize> = 2048..=8192;
+pub(crate) const RSA_BITS: RangeInclusive<usize> = 2048..=8192;
 /// The supported key types, for error messages.
-pub const SUPPORTED_KEYS: &str = "RSA of 2048 to 8192 bits, ECDSA on P-256, P-384 or P-521, or Ed25519";
+pub(crate) const SUPPORTED_KEYS: &str = "RSA of 2048 to 8192 bits, ECDSA on P-256, P-384 or P-521, or Ed25519";
 
 const RSA: ObjectIdentifier = oid!(1, 2, 840, 113549, 1, 1, 1);
 const MGF1: ObjectIdentifier = oid!(1, 2, 840, 113549, 1, 1, 8);
@@ -38,7 +38,7 @@ const SHA512: ObjectIdentifier = oid!(2, 16, 840, 1, 101, 3, 4, 2, 3);
 
 /// The hash function of a signature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Hash {
+pub(crate) enum Hash {
     Sha256,
     Sha384,
     Sha512,
@@ -46,7 +46,7 @@ pub enum Hash {
 
 /// A supported elliptic curve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Curve {
+pub(crate) enum Curve {
     P256,
     P384,
     P521,
@@ -70,7 +70,7 @@ impl Curve {
 
 /// A signature algorithm that Go accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SignatureAlgorithm {
+pub(crate) enum SignatureAlgorithm {
     RsaPkcs1(Hash),
     RsaPss(Hash),
     Ecdsa(Hash),
@@ -79,7 +79,7 @@ pub enum SignatureAlgorithm {
 
 impl SignatureAlgorithm {
     /// The TLS signature schemes, in order of preference.
-    pub const SCHEMES: [(SignatureScheme, Self); 10] = [
+    pub(crate) const SCHEMES: [(SignatureScheme, Self); 10] = [
         (SignatureScheme::ECDSA_NISTP256_SHA256, Self::Ecdsa(Hash::Sha256)),
         (SignatureScheme::ECDSA_NISTP384_SHA384, Self::Ecdsa(Hash::Sha384)),
         (SignatureScheme::ECDSA_NISTP521_SHA512, Self::Ecdsa(Hash::Sha512)),
@@ -93,12 +93,12 @@ impl SignatureAlgorithm {
     ];
 
     /// The algorithm of a TLS signature scheme, if it is supported.
-    pub fn from_scheme(scheme: SignatureScheme) -> Option<Self> {
+    pub(crate) fn from_scheme(scheme: SignatureScheme) -> Option<Self> {
         Self::SCHEMES.into_iter().find_map(|(known, algorithm)| (known == scheme).then_some(algorithm))
     }
 
     /// The algorithm of an AlgorithmIdentifier, if it is supported.
-    pub fn from_identifier(identifier: &AlgorithmIdentifier<'_>) -> Option<Self> {
+    pub(crate) fn from_identifier(identifier: &AlgorithmIdentifier<'_>) -> Option<Self> {
         Some(match identifier.id.0 {
             RSA_SHA256 => Self::RsaPkcs1(Hash::Sha256),
             RSA_SHA384 => Self::RsaPkcs1(Hash::Sha384),
@@ -139,7 +139,7 @@ fn hash_and_length(identifier: &AlgorithmIdentifier<'_>) -> Option<(Hash, u8)> {
 
 /// A public key. Equal keys compare equal, whichever format they were read from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PublicKey {
+pub(crate) enum PublicKey {
     /// Both numbers are big-endian, without leading zeros.
     Rsa {
         modulus: Vec<u8>,
@@ -154,7 +154,7 @@ pub enum PublicKey {
 
 impl PublicKey {
     /// Parses a SubjectPublicKeyInfo. Returns `None` if it is malformed or Go does not know its curve.
-    pub fn from_spki(der: &[u8]) -> Option<Self> {
+    pub(crate) fn from_spki(der: &[u8]) -> Option<Self> {
         let SubjectPublicKeyInfo { algorithm, key } = decode(der)?;
         let key = whole_bytes(&key)?;
         match algorithm.id.0 {
@@ -177,18 +177,18 @@ impl PublicKey {
     }
 
     /// Parses an RSAPublicKey (RFC 8017, appendix A.1.1).
-    pub fn from_pkcs1(der: &[u8]) -> Option<Self> {
+    pub(crate) fn from_pkcs1(der: &[u8]) -> Option<Self> {
         Self::from_rsa(&decode(der)?)
     }
 
     /// Converts an RSA key. Returns `None` for a zero, or for an exponent that Go cannot represent.
-    pub fn from_rsa(key: &RsaPublicKey<'_>) -> Option<Self> {
+    pub(crate) fn from_rsa(key: &RsaPublicKey<'_>) -> Option<Self> {
         let (modulus, exponent) = (digits(key.modulus).to_vec(), digits(key.exponent).to_vec());
         (!modulus.is_empty() && (1..64).contains(&bit_length(&exponent))).then_some(Self::Rsa { modulus, exponent })
     }
 
     /// The size of the modulus, if this is an RSA key.
-    pub fn rsa_bits(&self) -> Option<usize> {
+    pub(crate) fn rsa_bits(&self) -> Option<usize> {
         if let Self::Rsa { modulus, .. } = self { Some(bit_length(modulus)) } else { None }
     }
 
@@ -196,7 +196,7 @@ impl PublicKey {
     ///
     /// # Errors
     /// A noun phrase that describes the key and its defect.
-    pub fn check_supported(&self) -> Result<(), String> {
+    pub(crate) fn check_supported(&self) -> Result<(), String> {
         let defect = match self {
             Self::Rsa { modulus, .. } if bit_length(modulus) < *RSA_BITS.start() => ", which is too short",
             Self::Rsa { modulus, .. } if bit_length(modulus) > *RSA_BITS.end() => ", which is too long",
@@ -208,7 +208,7 @@ impl PublicKey {
     }
 
     /// Returns true if the key fits an algorithm of TLS 1.3 or JWT, where the hash implies the curve.
-    pub fn fits(&self, algorithm: SignatureAlgorithm) -> bool {
+    pub(crate) fn fits(&self, algorithm: SignatureAlgorithm) -> bool {
         matches!(
             (self, algorithm),
             (Self::Rsa { .. }, SignatureAlgorithm::RsaPkcs1(_) | SignatureAlgorithm::RsaPss(_))
@@ -220,7 +220,7 @@ impl PublicKey {
     }
 
     /// Returns true if this key signed `message`. An ECDSA signature is in DER.
-    pub fn verifies(&self, algorithm: SignatureAlgorithm, message: &[u8], signature: &[u8]) -> bool {
+    pub(crate) fn verifies(&self, algorithm: SignatureAlgorithm, message: &[u8], signature: &[u8]) -> bool {
         match (self, algorithm) {
             (Self::Rsa { modulus, exponent }, _) if self.check_supported().is_ok() => {
                 let parameters = match algorithm {
@@ -245,7 +245,7 @@ impl PublicKey {
     }
 
     /// Like [`Self::verifies`], but an ECDSA signature is `r || s`, as in a JWT.
-    pub fn verifies_fixed(&self, algorithm: SignatureAlgorithm, message: &[u8], signature: &[u8]) -> bool {
+    pub(crate) fn verifies_fixed(&self, algorithm: SignatureAlgorithm, message: &[u8], signature: &[u8]) -> bool {
         let Self::Ecdsa(curve, point) = self else { return self.verifies(algorithm, message, signature) };
         let fixed = match curve {
             Curve::P256 => &lc::ECDSA_P256_SHA256_FIXED,

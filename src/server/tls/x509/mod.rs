@@ -13,10 +13,11 @@ mod extensions;
 mod key;
 mod path;
 mod policy;
-pub mod schema;
+pub(crate) mod schema;
 mod syntax;
 
-pub use certificate::Certificate;
-pub use extensions::Usage;
-pub use key::{PublicKey, RSA_BITS, SUPPORTED_KEYS, SignatureAlgorithm};
-pub use path::{PathError, validate};
+pub(crate) use certificate::Certificate;
+pub(crate) use extensions::Usage;
+pub(crate) use key::{PublicKey, RSA_BITS, SUPPORTED_KEYS, SignatureAlgorithm};
+pub(crate) use path::PathError;
+pub(crate) use path::validate;

@@ -16,7 +16,7 @@ const COMPARISONS_MAX: usize = 1_000_000;
 
 /// The reason that a leaf has no valid path. The variant selects the TLS alert.
 #[derive(Debug, thiserror::Error)]
-pub enum PathError {
+pub(crate) enum PathError {
     /// No path reaches a trust anchor.
     #[error("{0}")]
     UnknownAuthority(String),
@@ -33,7 +33,7 @@ pub enum PathError {
 ///
 /// # Errors
 /// The defect of a complete path if there is one, otherwise that of the first candidate issuer.
-pub fn validate(
+pub(crate) fn validate(
     leaf: &Certificate,
     intermediates: &[Certificate],
     anchors: &[Certificate],

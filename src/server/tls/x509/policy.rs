@@ -11,7 +11,7 @@ const ANY_POLICY: &[u8] = b"\x55\x1d\x20\x00";
 
 /// Returns true if a path, given leaf first, satisfies its policy constraints. As in the RFC and in
 /// Go, the trust anchor's policy extensions do not count.
-pub fn is_satisfied(path: &[&Certificate]) -> bool {
+pub(crate) fn is_satisfied(path: &[&Certificate]) -> bool {
     let [leaf, intermediates @ .., _anchor] = path else { return true };
     let mut expected = BTreeSet::from([ANY_POLICY]);
     // Each counter is the number of certificates that may follow before its restriction applies.

@@ -18,34 +18,34 @@ use asn1::{
 use time::{Date, Month};
 
 /// Parses one value that fills `der`. Returns `None` if it is malformed.
-pub fn decode<'a, T: Asn1Readable<'a>>(der: &'a [u8]) -> Option<T> {
+pub(crate) fn decode<'a, T: Asn1Readable<'a>>(der: &'a [u8]) -> Option<T> {
     asn1::parse_single(der).ok()
 }
 
 /// Parses a SEQUENCE OF that fills `der`. Returns `None` if any item is malformed.
-pub fn decode_list<'a, T: Asn1Readable<'a> + 'a>(der: &'a [u8]) -> Option<SequenceOf<'a, T>> {
+pub(crate) fn decode_list<'a, T: Asn1Readable<'a> + 'a>(der: &'a [u8]) -> Option<SequenceOf<'a, T>> {
     decode(der)
 }
 
 /// The first value of `der`, still encoded. Go ignores data after a private key or a CRL.
-pub fn first_value(der: &[u8]) -> Option<&[u8]> {
+pub(crate) fn first_value(der: &[u8]) -> Option<&[u8]> {
     asn1::strip_tlv(der).ok().map(|(value, _)| value.full_data())
 }
 
 /// A number in big-endian, without leading zeros.
-pub fn digits(number: BigUint<'_>) -> &[u8] {
+pub(crate) fn digits(number: BigUint<'_>) -> &[u8] {
     number.as_bytes().strip_prefix(&[0]).unwrap_or(number.as_bytes())
 }
 
 /// The bytes of a BIT STRING, unless the last one is incomplete.
-pub fn whole_bytes<'a>(bits: &BitString<'a>) -> Option<&'a [u8]> {
+pub(crate) fn whole_bytes<'a>(bits: &BitString<'a>) -> Option<&'a [u8]> {
     (bits.padding_bits() == 0).then_some(bits.as_bytes())
 }
 
 // Types for which Go's rules differ from DER's.
 
 /// An OBJECT IDENTIFIER with arcs below 2^31, which Go requires except in policies.
-pub struct Oid(pub ObjectIdentifier);
+pub(crate) struct Oid(pub ObjectIdentifier);
 
 impl SimpleAsn1Readable<'_> for Oid {
     const TAG: Tag = ObjectIdentifier::TAG;
@@ -62,7 +62,7 @@ impl SimpleAsn1Readable<'_> for Oid {
 }
 
 /// A value of any type. Go rejects tags of several bytes.
-pub struct Any<'a>(pub Tlv<'a>);
+pub(crate) struct Any<'a>(pub Tlv<'a>);
 
 impl<'a> Asn1Readable<'a> for Any<'a> {
     fn parse(parser: &mut Parser<'a>) -> ParseResult<Self> {
@@ -79,7 +79,7 @@ impl<'a> Asn1Readable<'a> for Any<'a> {
 }
 
 /// A SET OF in any order. Go wrote unsorted sets until 1.15, as for a subject with two organizations.
-pub struct UnsortedSet<'a, T>(pub SequenceOf<'a, T>);
+pub(crate) struct UnsortedSet<'a, T>(pub SequenceOf<'a, T>);
 
 impl<'a, T: Asn1Readable<'a> + 'a> SimpleAsn1Readable<'a> for UnsortedSet<'a, T> {
     const TAG: Tag = Set::TAG;
@@ -93,14 +93,14 @@ impl<'a, T: Asn1Readable<'a> + 'a> SimpleAsn1Readable<'a> for UnsortedSet<'a, T>
 
 /// A certificate or a CRL.
 #[derive(Asn1Read)]
-pub struct Signed<'a> {
+pub(crate) struct Signed<'a> {
     pub contents: Tlv<'a>,
     pub algorithm: Tlv<'a>,
     pub signature: BitString<'a>,
 }
 
 #[derive(Asn1Read)]
-pub struct TbsCertificate<'a> {
+pub(crate) struct TbsCertificate<'a> {
     /// One less than the version's number.
     #[explicit(0)]
     pub version: Option<u8>,
@@ -119,42 +119,42 @@ pub struct TbsCertificate<'a> {
 }
 
 #[derive(Asn1Read)]
-pub struct AlgorithmIdentifier<'a> {
+pub(crate) struct AlgorithmIdentifier<'a> {
     pub id: Oid,
     pub parameters: Option<Any<'a>>,
 }
 
 impl<'a> AlgorithmIdentifier<'a> {
     /// Parses the parameters. Returns `None` if they are absent or of another type.
-    pub fn parameters_as<T: Asn1Readable<'a>>(&self) -> Option<T> {
+    pub(crate) fn parameters_as<T: Asn1Readable<'a>>(&self) -> Option<T> {
         self.parameters.as_ref()?.0.parse().ok()
     }
 }
 
-pub type Name<'a> = SequenceOf<'a, UnsortedSet<'a, Attribute<'a>>>;
+pub(crate) type Name<'a> = SequenceOf<'a, UnsortedSet<'a, Attribute<'a>>>;
 
 #[derive(Asn1Read)]
-pub struct Attribute<'a> {
+pub(crate) struct Attribute<'a> {
     pub id: Oid,
     pub value: Tlv<'a>,
 }
 
 #[derive(Asn1Read)]
-pub struct Validity {
-    pub not_before: Time,
+pub(crate) struct Validity {
+    pub(crate) not_before: Time,
     pub not_after: Time,
 }
 
 /// A time in UTC, with seconds. Go also accepts a zone offset, and a UTCTime without seconds.
 #[derive(Asn1Read)]
-pub enum Time {
+pub(crate) enum Time {
     Utc(UtcTime),
     Generalized(X509GeneralizedTime),
 }
 
 impl Time {
     /// Converts the time to Unix seconds.
-    pub fn unix_seconds(&self) -> Option<i64> {
+    pub(crate) fn unix_seconds(&self) -> Option<i64> {
         let time = match self {
             Self::Utc(time) => time.as_datetime(),
             Self::Generalized(time) => time.as_datetime(),
@@ -168,14 +168,14 @@ impl Time {
 // Extensions (RFC 5280, section 4.2).
 
 #[derive(Asn1Read)]
-pub struct Extension<'a> {
+pub(crate) struct Extension<'a> {
     pub id: Oid,
-    pub is_critical: Option<bool>,
+    pub(crate) is_critical: Option<bool>,
     pub value: &'a [u8],
 }
 
 #[derive(Asn1Read)]
-pub struct AuthorityKeyIdentifier<'a> {
+pub(crate) struct AuthorityKeyIdentifier<'a> {
     #[implicit(0)]
     pub key_id: Option<&'a [u8]>,
     #[implicit(1)]
@@ -185,14 +185,14 @@ pub struct AuthorityKeyIdentifier<'a> {
 }
 
 #[derive(Asn1Read)]
-pub struct BasicConstraints {
-    pub is_ca: Option<bool>,
-    pub path_length: Option<i64>,
+pub(crate) struct BasicConstraints {
+    pub(crate) is_ca: Option<bool>,
+    pub(crate) path_length: Option<i64>,
 }
 
 /// The types of names that Go evaluates.
 #[derive(Asn1Read)]
-pub enum GeneralName<'a> {
+pub(crate) enum GeneralName<'a> {
     #[implicit(1)]
     Email(IA5String<'a>),
     #[implicit(2)]
@@ -205,15 +205,15 @@ pub enum GeneralName<'a> {
 }
 
 #[derive(Asn1Read)]
-pub struct NameConstraints<'a> {
+pub(crate) struct NameConstraints<'a> {
     #[implicit(0)]
-    pub permitted: Option<SequenceOf<'a, GeneralSubtree<'a>>>,
+    pub(crate) permitted: Option<SequenceOf<'a, GeneralSubtree<'a>>>,
     #[implicit(1)]
     pub excluded: Option<SequenceOf<'a, GeneralSubtree<'a>>>,
 }
 
 #[derive(Asn1Read)]
-pub struct GeneralSubtree<'a> {
+pub(crate) struct GeneralSubtree<'a> {
     pub base: GeneralName<'a>,
     #[implicit(0)]
     _minimum: Option<BigInt<'a>>,
@@ -222,27 +222,27 @@ pub struct GeneralSubtree<'a> {
 }
 
 #[derive(Asn1Read)]
-pub struct PolicyInformation<'a> {
+pub(crate) struct PolicyInformation<'a> {
     pub policy: ObjectIdentifier,
     _qualifiers: Option<Sequence<'a>>,
 }
 
 #[derive(Asn1Read)]
-pub struct PolicyMapping {
-    pub issuer_policy: ObjectIdentifier,
-    pub subject_policy: ObjectIdentifier,
+pub(crate) struct PolicyMapping {
+    pub(crate) issuer_policy: ObjectIdentifier,
+    pub(crate) subject_policy: ObjectIdentifier,
 }
 
 #[derive(Asn1Read)]
-pub struct PolicyConstraints {
+pub(crate) struct PolicyConstraints {
     #[implicit(0)]
-    pub require_explicit_policy: Option<i64>,
+    pub(crate) require_explicit_policy: Option<i64>,
     #[implicit(1)]
-    pub inhibit_policy_mapping: Option<i64>,
+    pub(crate) inhibit_policy_mapping: Option<i64>,
 }
 
 #[derive(Asn1Read)]
-pub struct DistributionPoint<'a> {
+pub(crate) struct DistributionPoint<'a> {
     /// Go rejects the alternative, a name relative to the CRL's issuer.
     #[explicit(0)]
     _full_name: Option<Implicit<SequenceOf<'a, Any<'a>>, 0>>,
@@ -253,7 +253,7 @@ pub struct DistributionPoint<'a> {
 }
 
 #[derive(Asn1Read)]
-pub struct AccessDescription<'a> {
+pub(crate) struct AccessDescription<'a> {
     _method: Oid,
     _location: Any<'a>,
 }
@@ -261,7 +261,7 @@ pub struct AccessDescription<'a> {
 // CRLs (RFC 5280, section 5.1).
 
 #[derive(Asn1Read)]
-pub struct TbsCertList<'a> {
+pub(crate) struct TbsCertList<'a> {
     _version: Option<u8>,
     _algorithm: AlgorithmIdentifier<'a>,
     _issuer: Sequence<'a>,
@@ -273,7 +273,7 @@ pub struct TbsCertList<'a> {
 }
 
 #[derive(Asn1Read)]
-pub struct RevokedCertificate<'a> {
+pub(crate) struct RevokedCertificate<'a> {
     pub serial: BigInt<'a>,
     _date: Tlv<'a>,
     _extensions: Option<Sequence<'a>>,
@@ -282,34 +282,34 @@ pub struct RevokedCertificate<'a> {
 // Keys and signatures.
 
 #[derive(Asn1Read)]
-pub struct SubjectPublicKeyInfo<'a> {
+pub(crate) struct SubjectPublicKeyInfo<'a> {
     pub algorithm: AlgorithmIdentifier<'a>,
     pub key: BitString<'a>,
 }
 
 /// PKCS #1 (RFC 8017, appendix A.1.1).
 #[derive(Asn1Read)]
-pub struct RsaPublicKey<'a> {
-    pub modulus: BigUint<'a>,
-    pub exponent: BigUint<'a>,
+pub(crate) struct RsaPublicKey<'a> {
+    pub(crate) modulus: BigUint<'a>,
+    pub(crate) exponent: BigUint<'a>,
 }
 
 /// RFC 4055, section 3.1. The first three defaults belong to SHA-1, so those fields are required.
 #[derive(Asn1Read)]
-pub struct PssParameters<'a> {
+pub(crate) struct PssParameters<'a> {
     #[explicit(0, required)]
     pub hash: AlgorithmIdentifier<'a>,
     #[explicit(1, required)]
     pub mask: AlgorithmIdentifier<'a>,
     #[explicit(2, required)]
-    pub salt_bytes: u8,
+    pub(crate) salt_bytes: u8,
     #[explicit(3)]
     pub trailer: Option<u8>,
 }
 
 /// RFC 3279, section 2.2.3.
 #[derive(Asn1Read)]
-pub struct EcdsaSignature<'a> {
+pub(crate) struct EcdsaSignature<'a> {
     pub r: BigUint<'a>,
     pub s: BigUint<'a>,
 }

@@ -3,12 +3,12 @@
 use std::net::Ipv6Addr;
 
 /// Returns true if `name` is empty, or consists of non-empty labels of visible ASCII.
-pub fn is_domain(name: &str) -> bool {
+pub(crate) fn is_domain(name: &str) -> bool {
     name.is_empty() || (name.bytes().all(|byte| byte.is_ascii_graphic()) && !name.split('.').any(str::is_empty))
 }
 
 /// Splits a mailbox (RFC 2821, section 4.1.2) into its unescaped local part and its domain.
-pub fn mailbox(address: &str) -> Option<(String, &str)> {
+pub(crate) fn mailbox(address: &str) -> Option<(String, &str)> {
     let is_quoted = address.starts_with('"');
     let mut rest = address[usize::from(is_quoted)..].chars();
     let mut local = String::new();
@@ -31,7 +31,7 @@ pub fn mailbox(address: &str) -> Option<(String, &str)> {
 
 /// The host of a URI without its port, or "" if it has none. Returns `None` for a URI that Go's
 /// `net/url` rejects. A WHATWG parser does not fit here, because it repairs and normalizes hosts.
-pub fn uri_host(uri: &str) -> Option<&str> {
+pub(crate) fn uri_host(uri: &str) -> Option<&str> {
     let (uri, fragment) = uri.split_once('#').unwrap_or((uri, ""));
     if uri.contains(|c: char| c.is_ascii_control()) || !has_valid_escapes(fragment) {
         return None;
@@ -60,7 +60,7 @@ pub fn uri_host(uri: &str) -> Option<&str> {
 }
 
 /// Returns true if `text` has only ASCII letters, digits and the given punctuation.
-pub fn consists_of(text: &str, punctuation: &str) -> bool {
+pub(crate) fn consists_of(text: &str, punctuation: &str) -> bool {
     text.chars().all(|c| c.is_ascii_alphanumeric() || punctuation.contains(c))
 }
 

@@ -47,13 +47,13 @@ pub(super) fn drop_dead_files(context: &Context) -> io::Result<u64> {
 
 impl Collection {
     /// Extends a running defragmentation to all current files.
-    pub fn restart_defragmentation(&mut self) {
+    pub(crate) fn restart_defragmentation(&mut self) {
         self.defragment_before = None;
     }
 
     /// Weighs, collects or decompresses some files. Returns the size of those that it has replaced,
     /// or `None` if there was nothing to do.
-    pub fn step(&mut self, context: &Context, defragments: bool) -> io::Result<Option<u64>> {
+    pub(crate) fn step(&mut self, context: &Context, defragments: bool) -> io::Result<Option<u64>> {
         let store = &context.live.store;
         let files = store.files();
         for (count, file) in files.iter().filter(|file| file.needs_weighing()).enumerate() {

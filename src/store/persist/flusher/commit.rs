@@ -25,14 +25,14 @@ const RETAINED_DIVISOR: u64 = 4;
 pub(super) struct PendingCommit {
     flushed_bytes: u64,
     /// The size of the files that the commit releases.
-    pub replaced_bytes: u64,
+    pub(crate) replaced_bytes: u64,
     /// True if the commit must not wait for more bytes.
     pub is_due: bool,
 }
 
 impl PendingCommit {
     /// Flushes or commits if enough has accumulated.
-    pub fn write_if_due(&mut self, context: &Context, is_collecting: bool) -> io::Result<()> {
+    pub(crate) fn write_if_due(&mut self, context: &Context, is_collecting: bool) -> io::Result<()> {
         let store = &context.live.store;
         let snapshots = &context.shared.snapshots;
         let file_bytes = context.dir().file_bytes() as u64;
@@ -64,7 +64,7 @@ impl PendingCommit {
     }
 
     /// Flushes the current state and commits its manifest.
-    pub fn commit(&mut self, context: &Context) -> io::Result<()> {
+    pub(crate) fn commit(&mut self, context: &Context) -> io::Result<()> {
         let live = &context.live;
         let snapshots = &context.shared.snapshots;
         let started = live.clock.now();

@@ -23,7 +23,7 @@ pub(super) struct Compaction {
 }
 
 impl Compaction {
-    pub fn new(store: &Store) -> Self {
+    pub(crate) fn new(store: &Store) -> Self {
         Self {
             running_since: None,
             paused_until: Duration::ZERO,
@@ -34,7 +34,7 @@ impl Compaction {
     }
 
     /// Drops some compacted versions. Returns the delay before the next call if there are more.
-    pub fn step(&mut self, context: &Context) -> Option<Duration> {
+    pub(crate) fn step(&mut self, context: &Context) -> Option<Duration> {
         let Context { shared, live, .. } = context;
         // An installed snapshot may come from the middle of a compaction.
         let generation = live.store.generation();

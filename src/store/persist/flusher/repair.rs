@@ -21,7 +21,7 @@ pub(super) struct Repair {
 impl Repair {
     /// Rewrites one damaged file, from its open descriptor and from the peers. Returns its size, or
     /// `None` if no file can be repaired now.
-    pub fn step(&mut self, context: &Context) -> io::Result<Option<u64>> {
+    pub(crate) fn step(&mut self, context: &Context) -> io::Result<Option<u64>> {
         let live = &context.live;
         let mut files = live.store.files();
         files.retain(|file| file.is_damaged());

@@ -36,7 +36,7 @@ pub(super) struct Worker {
 }
 
 impl Worker {
-    pub fn new(context: Context) -> Self {
+    pub(crate) fn new(context: Context) -> Self {
         Self {
             compaction: Compaction::new(&context.live.store),
             context,
@@ -50,7 +50,7 @@ impl Worker {
         }
     }
 
-    pub async fn run(mut self) {
+    pub(crate) async fn run(mut self) {
         let shared = self.context.shared.clone();
         let mut idle_polls = 0;
         shared.pending_io.attach_thread();

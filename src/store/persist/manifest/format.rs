@@ -42,7 +42,7 @@ pub struct StoredManifest {
     pub files: Vec<StoredFile>,
     /// The incarnation of the member that wrote it, if known. See `storage::data_dir::pairing`.
     #[prost(fixed64, optional, tag = "5")]
-    pub incarnation: Option<u64>,
+    pub(crate) incarnation: Option<u64>,
     /// True if the bitmaps are known to cover the whole of the last compaction. Only a repair uses
     /// this hint, which earlier releases ignore.
     #[prost(bool, tag = "6")]
@@ -66,11 +66,11 @@ pub struct Copies {
     /// The newest intact copy.
     pub newest: Option<StoredManifest>,
     /// True if both copies are intact and equal.
-    pub are_equal: bool,
+    pub(crate) are_equal: bool,
     /// The data key of `newest`, or 0.
     pub key_id: u64,
     /// The incarnation, which has been taken out of `newest` because no peer needs it.
-    pub incarnation: Option<u64>,
+    pub(crate) incarnation: Option<u64>,
     /// The error of each copy that exists and is corrupt.
     pub errors: Vec<String>,
 }

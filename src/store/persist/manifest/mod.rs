@@ -57,7 +57,7 @@ impl Manifest {
     ///
     /// # Errors
     /// Fails if the applied state is malformed.
-    pub fn with_files(mut stored: StoredManifest, files: Vec<Arc<DataFile>>) -> io::Result<Self> {
+    pub(crate) fn with_files(mut stored: StoredManifest, files: Vec<Arc<DataFile>>) -> io::Result<Self> {
         for (described, file) in stored.files.iter_mut().zip(&files) {
             described.meta = *file.meta();
             file.set_dead(&described.dead);
@@ -114,7 +114,7 @@ pub struct Committer {
     /// The sequence number of the last attempt.
     pub sequence: u64,
     /// The incarnation of the member, if known.
-    pub incarnation: Option<u64>,
+    pub(crate) incarnation: Option<u64>,
     /// The data key of both copies, or `None` if they may differ or be corrupt.
     pub key_id: Option<u64>,
     /// The files that either copy may name. After a failed commit, those of both manifests.
@@ -126,7 +126,7 @@ impl Committer {
     ///
     /// # Errors
     /// Fails on an I/O error. The disk then holds this manifest or the previous one.
-    pub fn commit(&mut self, dir: &DataFiles, manifest: &Manifest) -> io::Result<()> {
+    pub(crate) fn commit(&mut self, dir: &DataFiles, manifest: &Manifest) -> io::Result<()> {
         let _guard = dir.enter()?;
         dir.disk().sync_dir(dir.path())?;
         let addresses = |files: &[Arc<DataFile>]| files.iter().map(Arc::as_ptr).collect::<BTreeSet<_>>();

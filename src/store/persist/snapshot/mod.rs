@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-pub use self::bbolt::{ClientSnapshot, SnapshotProducer, StateView, load};
+pub use self::bbolt::{ClientSnapshot, StateView, load};
 pub use self::export_stream::ExportStream;
 use kelson_base::config::DiskReserve;
 use kelson_base::pending_io::PendingIo;
@@ -191,7 +191,7 @@ impl Snapshots {
     }
 
     /// Returns true if the files do not outlive the member.
-    pub fn is_in_memory(&self) -> bool {
+    pub(crate) fn is_in_memory(&self) -> bool {
         self.0.is_in_memory
     }
 
@@ -324,7 +324,11 @@ impl Snapshots {
 
     /// Prepares `state` for streaming to clients. It gets a spill file only if `disk_space` can spare
     /// its size, and that of all open ones.
-    pub fn prepare_for_client(&self, state: StateView<Export>, disk_space: &DiskSpace) -> io::Result<ClientSnapshot> {
+    pub(crate) fn prepare_for_client(
+        &self,
+        state: StateView<Export>,
+        disk_space: &DiskSpace,
+    ) -> io::Result<ClientSnapshot> {
         let (bytes, produce) = state.stream()?;
         // A simulation has no thread on which the writer could wait.
         let fits = |bytes| self.is_in_memory() || cfg!(feature = "simulation") || disk_space.can_spare(bytes);

@@ -118,7 +118,7 @@ pub(super) struct Inbox {
     /// The member's own files, if a transfer may take their space.
     pub superseded: Mutex<Option<SupersededFiles>>,
     /// True once this process has marked its state as superseded.
-    pub is_marked: AtomicBool,
+    pub(crate) is_marked: AtomicBool,
 }
 
 /// A snapshot being received.

@@ -24,12 +24,12 @@ macro_rules! changes {
 
         impl Change {
             /// Returns the encoded size of the tag and the request.
-            pub fn encoded_len(&self) -> usize {
+            pub(crate) fn encoded_len(&self) -> usize {
                 1 + match self { $(Self::$name(request) => request.encoded_len(),)* }
             }
 
             /// Appends the tag and the request to `out`.
-            pub fn encode(&self, out: &mut BytesMut) {
+            pub(crate) fn encode(&self, out: &mut BytesMut) {
                 match self {
                     $(Self::$name(request) => {
                         out.extend_from_slice(&[$number]);

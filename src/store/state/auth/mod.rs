@@ -12,11 +12,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use arc_swap::ArcSwap;
 use authpb::permission::Type;
 use bytes::Bytes;
+use kelson_base::proto::authpb;
 use parking_lot::Mutex;
 use prost::Message;
 
 use super::meta::{AuthMeta, UserMeta};
-use kelson_base::proto::authpb;
 use ranges::RangeSet;
 
 mod change;
@@ -191,7 +191,7 @@ impl User {
     }
 
     /// Returns true if the user has the root role.
-    pub fn is_root(&self) -> bool {
+    pub(crate) fn is_root(&self) -> bool {
         self.is_root
     }
 
@@ -201,13 +201,13 @@ impl User {
 
     /// Returns true if the user has `access` to every key in a range. `range_end` follows the etcd
     /// API's convention.
-    pub fn is_permitted(&self, access: Access, key: &[u8], range_end: &[u8]) -> bool {
+    pub(crate) fn is_permitted(&self, access: Access, key: &[u8], range_end: &[u8]) -> bool {
         self.is_root || self.ranges(access).covers(key, range_end)
     }
 
     /// Returns true if the user has `access` to every key in a set. `seek` returns the set's first
     /// key at or after its argument.
-    pub fn is_permitted_for_all<'a>(&self, access: Access, seek: impl Fn(&[u8]) -> Option<&'a [u8]>) -> bool {
+    pub(crate) fn is_permitted_for_all<'a>(&self, access: Access, seek: impl Fn(&[u8]) -> Option<&'a [u8]>) -> bool {
         self.is_root || self.ranges(access).covers_all(seek)
     }
 
@@ -251,7 +251,7 @@ impl Auth {
 
     /// Returns the form stored in manifests and snapshots, or `None` if the auth state has never
     /// changed.
-    pub fn meta(&self) -> Option<AuthMeta> {
+    pub(crate) fn meta(&self) -> Option<AuthMeta> {
         if self.revision == FIRST_REVISION && self.users.is_empty() && self.roles.is_empty() {
             return None;
         }
@@ -351,7 +351,7 @@ impl Auth {
     /// # Errors
     /// [`Error::UserEmpty`], [`Error::OldRevision`], or [`Error::Denied`] if the user no longer
     /// exists.
-    pub fn resolve_caller(&self, caller: Option<&Caller>) -> Result<Option<&User>, Error> {
+    pub(crate) fn resolve_caller(&self, caller: Option<&Caller>) -> Result<Option<&User>, Error> {
         if !self.is_enabled {
             return Ok(None);
         }

@@ -6,12 +6,12 @@ use bytes::Bytes;
 /// Sorted half-open ranges, with a gap of at least one key between neighbours. An end of `None` is
 /// unbounded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RangeSet(Vec<(Bytes, Option<Bytes>)>);
+pub(crate) struct RangeSet(Vec<(Bytes, Option<Bytes>)>);
 
 impl RangeSet {
     /// Builds the union of `(key, range_end)` pairs. As in a request, an empty end means a single
     /// key, and a zero byte means all keys from `key` on.
-    pub fn union<'a>(ranges: impl Iterator<Item = (&'a Bytes, &'a Bytes)>) -> Self {
+    pub(crate) fn union<'a>(ranges: impl Iterator<Item = (&'a Bytes, &'a Bytes)>) -> Self {
         let mut ranges: Vec<_> = ranges
             .map(|(key, range_end)| {
                 let end = match &range_end[..] {
@@ -42,7 +42,7 @@ impl RangeSet {
     ///
     /// A range that ends before it starts is empty, and counts as covered if its start key is. etcd
     /// does the same for a user with one permission, but misses some cases for a user with several.
-    pub fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
+    pub(crate) fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
         let Some(end) = self.containing_range_end(key) else { return false };
         match (range_end, end) {
             ([], _) | (_, None) => true,
@@ -54,7 +54,7 @@ impl RangeSet {
     /// Returns true if the set contains every key of a collection. `seek` returns the collection's
     /// first key at or after its argument. It is called at most once per range plus once more,
     /// however large the collection is.
-    pub fn covers_all<'a>(&self, seek: impl Fn(&[u8]) -> Option<&'a [u8]>) -> bool {
+    pub(crate) fn covers_all<'a>(&self, seek: impl Fn(&[u8]) -> Option<&'a [u8]>) -> bool {
         let mut from: &[u8] = &[];
         while let Some(key) = seek(from) {
             match self.containing_range_end(key) {

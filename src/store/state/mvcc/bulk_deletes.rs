@@ -44,12 +44,12 @@ impl BulkDeletes {
     }
 
     /// Returns the number of deletions.
-    pub fn count(&self) -> u32 {
+    pub(crate) fn count(&self) -> u32 {
         self.count
     }
 
     /// Returns the total length of the keys.
-    pub fn key_bytes(&self) -> u64 {
+    pub(crate) fn key_bytes(&self) -> u64 {
         self.key_bytes
     }
 
@@ -59,12 +59,12 @@ impl BulkDeletes {
     }
 
     /// Returns the number of deletions before sub-revision `sub`.
-    pub fn count_before(&self, sub: u32) -> u32 {
+    pub(crate) fn count_before(&self, sub: u32) -> u32 {
         self.runs_from(sub).first().map_or(self.count, |run| run.earlier_keys + sub.saturating_sub(run.first_sub))
     }
 
     /// Yields the sub-revision and the key of each deletion from `sub` on.
-    pub fn iter_from(&self, sub: u32) -> impl Iterator<Item = (u32, Vec<u8>)> {
+    pub(crate) fn iter_from(&self, sub: u32) -> impl Iterator<Item = (u32, Vec<u8>)> {
         self.runs_from(sub)
             .iter()
             .flat_map(move |run| (sub.max(run.first_sub)..).zip(run.keys.iter_from(sub.saturating_sub(run.first_sub))))
@@ -75,7 +75,7 @@ impl BulkDeletes {
     }
 
     /// Returns the smallest deleted key at or after `from`.
-    pub fn seek(&self, from: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn seek(&self, from: &[u8]) -> Option<Vec<u8>> {
         let ends = self.sequence_starts.iter().copied().skip(1).chain([self.runs.len()]);
         let sequences = self.sequence_starts.iter().zip(ends).map(|(start, end)| &self.runs[*start..end]);
         sequences
@@ -84,7 +84,7 @@ impl BulkDeletes {
     }
 
     /// Returns the most keys that [`BulkDeletes::seek`] visits.
-    pub fn seek_cost(&self) -> usize {
+    pub(crate) fn seek_cost(&self) -> usize {
         self.sequence_starts.len() * (self.runs.len().max(1).ilog2() as usize + 2)
     }
 }

@@ -3,18 +3,18 @@
 
 /// Tracks compaction across slices. A pass is one scan of the whole index.
 #[derive(Debug, Default)]
-pub struct CompactionCursor {
+pub(crate) struct CompactionCursor {
     /// The target main revision of the last completed pass.
-    pub completed_revision: i64,
+    pub(crate) completed_revision: i64,
     /// The main revision up to which the key count log has been pruned.
-    pub pruned_revision: i64,
+    pub(crate) pruned_revision: i64,
     /// The pass in progress.
     pub current: Option<CompactionPass>,
 }
 
 /// An unfinished pass over the index.
 #[derive(Debug)]
-pub struct CompactionPass {
+pub(crate) struct CompactionPass {
     /// The main revision being compacted to.
     pub revision: i64,
     /// The key at which the next slice resumes.

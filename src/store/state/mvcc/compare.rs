@@ -28,7 +28,7 @@ const TARGETS: [CompareTarget; 5] =
 
 /// Returns true if the comparison holds for every key in its range. If the range has no keys,
 /// compares against an all-zero record, except that a value comparison then always fails.
-pub fn evaluate(reader: Reader<'_>, compare: &pb::Compare) -> bool {
+pub(crate) fn evaluate(reader: Reader<'_>, compare: &pb::Compare) -> bool {
     let mut has_keys = false;
     let range = KeyRange::new(&compare.key, &compare.range_end);
 
@@ -48,7 +48,7 @@ pub fn evaluate(reader: Reader<'_>, compare: &pb::Compare) -> bool {
 }
 
 /// Returns the operand's length for a value comparison, and 0 for other targets.
-pub fn operand_bytes(compare: &pb::Compare) -> usize {
+pub(crate) fn operand_bytes(compare: &pb::Compare) -> usize {
     value_operand(compare).len()
 }
 
@@ -62,7 +62,7 @@ fn value_operand(compare: &pb::Compare) -> &[u8] {
 
 /// Estimates the read budget steps needed to compare every key in `range` with an operand of
 /// `operand_bytes`.
-pub fn estimate_steps(reader: Reader<'_>, range: KeyRange<'_>, operand_bytes: usize) -> u64 {
+pub(crate) fn estimate_steps(reader: Reader<'_>, range: KeyRange<'_>, operand_bytes: usize) -> u64 {
     let steps_per_key = compare_steps(operand_bytes);
     match range {
         KeyRange::One(_) => 1,
@@ -77,7 +77,7 @@ pub fn estimate_steps(reader: Reader<'_>, range: KeyRange<'_>, operand_bytes: us
 
 /// Returns the result of [`evaluate`] for each comparison, in order. The cost depends on the number
 /// of keys in the union of the ranges, and hardly at all on the number of comparisons.
-pub fn evaluate_batch(reader: Reader<'_>, compares: &[&pb::Compare]) -> Vec<bool> {
+pub(crate) fn evaluate_batch(reader: Reader<'_>, compares: &[&pb::Compare]) -> Vec<bool> {
     let intervals = Intervals::new(compares);
     let summary = intervals.summarize(reader, compares);
     compares.iter().map(|compare| summary.evaluate(reader, &intervals, compare)).collect()

@@ -31,7 +31,7 @@ const fn multiply(mut a: u32, mut b: u32) -> u32 {
 }
 
 /// Returns the checksum of two concatenated byte strings.
-pub fn combine(first: u32, second: u32, second_bytes: u32) -> u32 {
+pub(crate) fn combine(first: u32, second: u32, second_bytes: u32) -> u32 {
     let digits = second_bytes.to_le_bytes().into_iter().zip(&POWERS).filter(|(digit, _)| *digit != 0);
     digits.fold(first, |crc, (digit, powers)| multiply(crc, powers[usize::from(digit)])) ^ second
 }

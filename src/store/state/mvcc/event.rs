@@ -33,7 +33,7 @@ pub enum Previous {
 
 impl Previous {
     /// Returns the encoded size of the record.
-    pub fn size(&self) -> usize {
+    pub(crate) fn size(&self) -> usize {
         match self {
             Self::Loaded(record) => record.size(),
             Self::Unloaded(version) => version.size as usize,
@@ -41,7 +41,7 @@ impl Previous {
     }
 
     /// Returns the revision that wrote the record.
-    pub fn mod_revision(&self) -> i64 {
+    pub(crate) fn mod_revision(&self) -> i64 {
         match self {
             Self::Loaded(record) => record.mod_revision(),
             Self::Unloaded(version) => version.main,
@@ -62,7 +62,7 @@ pub struct Change {
 
 impl Change {
     /// The memory of a change, without the bytes of its records.
-    pub const OVERHEAD_BYTES: usize = size_of::<Self>() + 24;
+    pub(crate) const OVERHEAD_BYTES: usize = size_of::<Self>() + 24;
 }
 
 /// All changes of one main revision. A batch is never split, and only a
@@ -84,24 +84,24 @@ impl EventBatch {
     }
 
     /// Creates a batch that stands for a revision which must be read in parts.
-    pub fn placeholder(revision: i64) -> Self {
+    pub(crate) fn placeholder(revision: i64) -> Self {
         Self::new(revision, Vec::new())
     }
 
     /// Returns true for a [placeholder](EventBatch::placeholder).
-    pub fn is_placeholder(&self) -> bool {
+    pub(crate) fn is_placeholder(&self) -> bool {
         self.change_count() == 0
     }
 
     /// Returns the number of changes.
     #[inline]
-    pub fn change_count(&self) -> u32 {
+    pub(crate) fn change_count(&self) -> u32 {
         self.changes.len() as u32 + self.bulk.as_ref().map_or(0, |bulk| bulk.count())
     }
 
     /// Returns the record of the change at sub-revision `sub`, which must exist.
     #[inline]
-    pub fn record(&self, sub: u32) -> Record {
+    pub(crate) fn record(&self, sub: u32) -> Record {
         match &self.bulk {
             None => self.changes[sub as usize].record.clone(),
             Some(_) => self.records_from(sub).next().expect("the batch has the sub-revision").2,
@@ -109,12 +109,12 @@ impl EventBatch {
     }
 
     /// Yields each change's revision, tombstone flag and record.
-    pub fn records(&self) -> impl Iterator<Item = (Revision, bool, Record)> {
+    pub(crate) fn records(&self) -> impl Iterator<Item = (Revision, bool, Record)> {
         self.records_from(0)
     }
 
     /// Like [`EventBatch::records`], from sub-revision `first` on.
-    pub fn records_from(&self, first: u32) -> impl Iterator<Item = (Revision, bool, Record)> {
+    pub(crate) fn records_from(&self, first: u32) -> impl Iterator<Item = (Revision, bool, Record)> {
         let listed_before = first - self.bulk.as_ref().map_or(0, |bulk| bulk.count_before(first));
         let mut listed = self.changes.iter().skip(listed_before as usize);
         let mut deleted = self.bulk.iter().flat_map(move |bulk| bulk.iter_from(first)).peekable();

@@ -33,7 +33,7 @@ pub struct HashRange {
 impl HashRange {
     /// Returns the range of a `HashKV` request. If no key exists at `at_rev`, etcd treats its empty
     /// keep set as no filter, so everything that the compaction retained is included.
-    pub fn of_request(index: &KeyIndex, compact_revision: i64, at_rev: i64) -> Self {
+    pub(crate) fn of_request(index: &KeyIndex, compact_revision: i64, at_rev: i64) -> Self {
         let is_empty = index.count(KeyRange::new(&[], &[0]), at_rev) == 0;
         Self { compact_revision, at_rev, visible_at: if is_empty { compact_revision } else { at_rev } }
     }
@@ -41,13 +41,13 @@ impl HashRange {
     /// Returns the range that etcd hashes while compacting to `at_rev`. The keep set is then that of
     /// this compaction. It is never empty, because it includes the last change even if that is a
     /// deletion.
-    pub fn of_compaction(compact_revision: i64, at_rev: i64) -> Self {
+    pub(crate) fn of_compaction(compact_revision: i64, at_rev: i64) -> Self {
         Self { compact_revision, at_rev, visible_at: at_rev }
     }
 
     /// Computes a CRC-32C over the bucket name `key`, followed by the bucket key and encoded
     /// `KeyValue` of each version in the range, in revision order.
-    pub fn hash(self, index: &impl Entries) -> HashKv {
+    pub(crate) fn hash(self, index: &impl Entries) -> HashKv {
         // etcd reports -1 before the first compaction.
         let compact_revision = if self.compact_revision == 0 { -1 } else { self.compact_revision };
         HashKv { hash: checksum(index, self), compact_revision, revision: self.at_rev }
@@ -70,12 +70,16 @@ fn checksum(index: &impl Entries, HashRange { compact_revision, at_rev, visible_
 
 /// Iterates in revision order over the versions up to `at_rev` that survive a compaction at
 /// `compact_revision`.
-pub fn retained_versions(index: &KeyIndex, compact_revision: i64, at_rev: i64) -> impl Iterator<Item = Version> {
+pub(crate) fn retained_versions(index: &KeyIndex, compact_revision: i64, at_rev: i64) -> impl Iterator<Item = Version> {
     iter_by_revision(index, move |entry| retained_filter(entry, compact_revision, at_rev))
 }
 
 /// Returns the filter that selects [`retained_versions`] among those of `entry`.
-pub fn retained_filter(entry: Entry<'_>, compact_revision: i64, at_rev: i64) -> impl Fn(Version) -> bool + use<> {
+pub(crate) fn retained_filter(
+    entry: Entry<'_>,
+    compact_revision: i64,
+    at_rev: i64,
+) -> impl Fn(Version) -> bool + use<> {
     let survivor = entry
         .version_at(compact_revision)
         .filter(|version| !version.is_tombstone || version.revision().main == compact_revision)

@@ -14,14 +14,14 @@ use crate::state::{Change, ChangeKind, EventBatch, SharedBatch};
 #[derive(Clone, Copy, Debug)]
 pub struct ReadLimits {
     /// The highest revision to return.
-    pub up_to: i64,
+    pub(crate) up_to: i64,
     /// The most batches to return.
-    pub revisions_max: usize,
+    pub(crate) revisions_max: usize,
     /// A soft limit on the total record size.
     pub bytes_max: usize,
     /// The most memory for one batch. A larger revision is returned alone, as a
     /// [placeholder](EventBatch::placeholder).
-    pub batch_bytes_max: usize,
+    pub(crate) batch_bytes_max: usize,
 }
 
 impl ReadLimits {

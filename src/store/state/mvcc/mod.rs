@@ -2,21 +2,21 @@
 //! maps keys to their versions, and `records` holds the values in revision order.
 //! `write_txn` changes them and `view` reads them.
 
-pub mod bulk_deletes;
-pub mod compaction_cursor;
+pub(crate) mod bulk_deletes;
+pub(crate) mod compaction_cursor;
 pub mod compare;
 mod crc_combine;
-pub mod event;
+pub(crate) mod event;
 pub mod hash;
 pub mod history;
-pub mod key_index;
+pub(crate) mod key_index;
 pub mod prefix_stats;
 pub mod range;
-pub mod read_budget;
-pub mod records;
+pub(crate) mod read_budget;
+pub(crate) mod records;
 pub mod response;
-pub mod revision_iter;
+pub(crate) mod revision_iter;
 mod revision_parts;
 pub mod txn;
 pub mod view;
-pub mod write_txn;
+pub(crate) mod write_txn;

@@ -10,7 +10,7 @@ use std::cell::Cell;
 use std::sync::{Arc, Weak};
 
 /// The cost of looking up a key or counting a range.
-pub const LOOKUP_STEPS: u64 = 16;
+pub(crate) const LOOKUP_STEPS: u64 = 16;
 /// Bytes compared per step.
 const COMPARED_BYTES_PER_STEP: usize = 1024;
 /// Steps between two checks that the caller is still waiting.
@@ -59,22 +59,22 @@ impl ReadBudget {
     }
 
     /// Returns true if the read may block on disk I/O.
-    pub fn may_block(&self) -> bool {
+    pub(crate) fn may_block(&self) -> bool {
         self.may_block
     }
 
     /// Returns true if the read serves a client, and so may fail.
-    pub fn has_waiter(&self) -> bool {
+    pub(crate) fn has_waiter(&self) -> bool {
         self.waiter.is_some()
     }
 
     /// Exhausts the budget.
-    pub fn exhaust(&self) {
+    pub(crate) fn exhaust(&self) {
         self.remaining.set(None);
     }
 
     /// Returns the remaining steps.
-    pub fn remaining(&self) -> u64 {
+    pub(crate) fn remaining(&self) -> u64 {
         self.remaining.get().unwrap_or(0)
     }
 
@@ -85,13 +85,13 @@ impl ReadBudget {
 }
 
 /// Returns the cost of sorting `items` by fields that total `bytes`.
-pub fn sort_steps(items: usize, bytes: usize) -> u64 {
+pub(crate) fn sort_steps(items: usize, bytes: usize) -> u64 {
     let depth = u64::from(items.max(1).ilog2()) + 1;
     (items + bytes / COMPARED_BYTES_PER_STEP) as u64 * depth
 }
 
 /// Returns the cost of comparing `bytes` bytes.
-pub fn compare_steps(bytes: usize) -> u64 {
+pub(crate) fn compare_steps(bytes: usize) -> u64 {
     1 + (bytes / COMPARED_BYTES_PER_STEP) as u64
 }
 

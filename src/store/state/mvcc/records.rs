@@ -47,22 +47,22 @@ impl Records {
     }
 
     /// Replaces the data files.
-    pub fn set_files(&mut self, files: &[Arc<DataFile>]) {
+    pub(crate) fn set_files(&mut self, files: &[Arc<DataFile>]) {
         self.files = files.into();
     }
 
     /// Returns the total size of all batches that were ever pushed.
-    pub fn pushed_bytes(&self) -> u64 {
+    pub(crate) fn pushed_bytes(&self) -> u64 {
         self.pushed_bytes
     }
 
     /// Returns the most disk space for all bulk deletions that were ever pushed.
-    pub fn pushed_bulk_bytes(&self) -> u64 {
+    pub(crate) fn pushed_bulk_bytes(&self) -> u64 {
         self.pushed_bulk_bytes
     }
 
     /// Returns the approximate size of the batches on the heap.
-    pub fn heap_bytes(&self) -> u64 {
+    pub(crate) fn heap_bytes(&self) -> u64 {
         self.chunks.first().map_or(0, |first| self.pushed_bytes - first.start_bytes)
     }
 
@@ -97,7 +97,7 @@ impl Records {
     }
 
     /// Completes the newest chunk, so that later writes cannot keep [`Records::trim`] from dropping it.
-    pub fn seal(&mut self) {
+    pub(crate) fn seal(&mut self) {
         self.is_sealed = true;
     }
 
@@ -112,19 +112,19 @@ impl Records {
     }
 
     /// Returns the oldest revision on the heap, or `i64::MAX` if there is none.
-    pub fn first_heap_revision(&self) -> i64 {
+    pub(crate) fn first_heap_revision(&self) -> i64 {
         self.chunks.first().map_or(i64::MAX, |chunk| chunk.first_revision)
     }
 
     /// Returns the batch of revision `main` if it is on the heap.
     #[inline]
-    pub fn batch(&self, main: i64) -> Option<&SharedBatch> {
+    pub(crate) fn batch(&self, main: i64) -> Option<&SharedBatch> {
         let chunk = &self.chunks[self.chunks.partition_point(|chunk| chunk.first_revision <= main).checked_sub(1)?];
         chunk.slots.get((main - chunk.first_revision) as usize)?.get()
     }
 
     /// Returns the batches on the heap with revisions in `from..=up_to`, oldest first.
-    pub fn batches(&self, from: i64, up_to: i64) -> impl Iterator<Item = &SharedBatch> {
+    pub(crate) fn batches(&self, from: i64, up_to: i64) -> impl Iterator<Item = &SharedBatch> {
         let first = self.chunks.partition_point(|chunk| chunk.first_revision <= from).saturating_sub(1);
         let batches = self.chunks[first..].iter().flat_map(move |chunk| {
             let earlier = (from.max(chunk.first_revision) - chunk.first_revision) as usize;
@@ -134,7 +134,7 @@ impl Records {
     }
 
     /// Returns the first file with a record at or after `revision`.
-    pub fn file_from(&self, revision: Revision) -> Option<&Arc<DataFile>> {
+    pub(crate) fn file_from(&self, revision: Revision) -> Option<&Arc<DataFile>> {
         self.files.get(self.files.partition_point(|file| file.last_revision() < revision))
     }
 
@@ -149,13 +149,13 @@ impl Records {
 
     /// Returns a retained version as the previous record of a change.
     #[inline]
-    pub fn previous(&self, version: Version) -> Previous {
+    pub(crate) fn previous(&self, version: Version) -> Previous {
         self.batch(version.main)
             .map_or(Previous::Unloaded(version), |batch| Previous::Loaded(batch.record(version.sub)))
     }
 
     /// Estimates the number of changes in revision `main`, within a factor of two. Reads no file.
-    pub fn estimate_change_count(&self, main: i64) -> u32 {
+    pub(crate) fn estimate_change_count(&self, main: i64) -> u32 {
         if let Some(batch) = self.batch(main) {
             return batch.change_count();
         }
@@ -165,12 +165,12 @@ impl Records {
     }
 
     /// Returns the file that holds a flushed version.
-    pub fn file_of(&self, version: &Version) -> &Arc<DataFile> {
+    pub(crate) fn file_of(&self, version: &Version) -> &Arc<DataFile> {
         self.file_from(version.revision()).expect("a flushed version is in a file")
     }
 
     /// Reads the records of `versions`, which must ascend, and bypasses the block cache. Blocks.
-    pub fn read_all(
+    pub(crate) fn read_all(
         &self,
         versions: impl Iterator<Item = Version>,
     ) -> impl Iterator<Item = io::Result<(Version, Record)>> {
@@ -188,6 +188,6 @@ impl Records {
 }
 
 /// Returns the total size of the records that a batch lists.
-pub fn batch_bytes(batch: &EventBatch) -> usize {
+pub(crate) fn batch_bytes(batch: &EventBatch) -> usize {
     batch.changes.iter().map(|change| change.record.size()).sum()
 }

@@ -77,7 +77,7 @@ impl Reads {
     ///
     /// # Errors
     /// [`Error::Compacted`] or [`Error::FutureRevision`].
-    pub fn range(
+    pub(crate) fn range(
         &mut self,
         write_txn: &mut WriteTxn<'_>,
         request: &pb::RangeRequest,
@@ -92,14 +92,14 @@ impl Reads {
     }
 
     /// Executes a put, which must have passed [`WriteTxn::check_put`].
-    pub fn put(&mut self, write_txn: &mut WriteTxn<'_>, request: &pb::PutRequest) -> pb::PutResponse {
+    pub(crate) fn put(&mut self, write_txn: &mut WriteTxn<'_>, request: &pb::PutRequest) -> pb::PutResponse {
         self.add_field(request.prev_kv, || select_current(write_txn, plain_range(&request.key, &Bytes::new())));
         write_txn.put(request);
         pb::PutResponse::default()
     }
 
     /// Executes a delete request.
-    pub fn delete_range(
+    pub(crate) fn delete_range(
         &mut self,
         write_txn: &mut WriteTxn<'_>,
         request: &pb::DeleteRangeRequest,
@@ -117,7 +117,7 @@ impl Reads {
     }
 
     /// Returns the oldest revision that is read, or `None` if the response has no records.
-    pub fn oldest_revision(&self) -> Option<i64> {
+    pub(crate) fn oldest_revision(&self) -> Option<i64> {
         self.selections.iter().map(|(_, selection)| selection.revision()).min()
     }
 

@@ -23,7 +23,7 @@ const RUNS_MAX: usize = 16;
 const SAMPLE_INTERVAL: Tunable<usize> = Tunable::new(1021, 3);
 
 /// A source of index entries that can be scanned repeatedly.
-pub trait Entries {
+pub(crate) trait Entries {
     /// Visits every entry, including deleted keys.
     fn for_each(&self, visit: impl FnMut(Entry<'_>));
 }
@@ -35,7 +35,7 @@ impl Entries for KeyIndex {
 }
 
 /// Iterates over versions, oldest first. `select` returns the filter for each entry's versions.
-pub fn iter_by_revision<F: Fn(Version) -> bool>(
+pub(crate) fn iter_by_revision<F: Fn(Version) -> bool>(
     index: &impl Entries,
     select: impl Fn(Entry<'_>) -> F,
 ) -> impl Iterator<Item = Version> {

@@ -19,7 +19,7 @@ const SCANNED_ENTRIES_MIN: Tunable<u32> = Tunable::small_in_simulation(2048, 4);
 impl View {
     /// Returns sub-revisions that include all changes of revision `main` to a key range. They come
     /// from the index, unless the range has so many keys that reading the whole revision is cheaper.
-    pub fn sub_revisions_in(&self, main: i64, key: &[u8], range_end: &[u8]) -> Range<u32> {
+    pub(crate) fn sub_revisions_in(&self, main: i64, key: &[u8], range_end: &[u8]) -> Range<u32> {
         let revisions = Revision { main, sub: 0 }..Revision { main, sub: i64::MAX };
         let mut entries_left = self.records.estimate_change_count(main).max(SCANNED_ENTRIES_MIN.get());
         let mut first = u32::MAX;
@@ -42,7 +42,12 @@ impl View {
     ///
     /// # Errors
     /// Fails if a file is unreadable.
-    pub fn read_part(&self, main: i64, subs: Range<u32>, needs_previous: bool) -> io::Result<Vec<(u32, Change)>> {
+    pub(crate) fn read_part(
+        &self,
+        main: i64,
+        subs: Range<u32>,
+        needs_previous: bool,
+    ) -> io::Result<Vec<(u32, Change)>> {
         let first = Revision { main, sub: subs.start.into() };
         let end = Revision { main, sub: subs.end.into() };
         let mut part = Vec::new();
@@ -76,7 +81,7 @@ impl View {
     }
 
     /// Finds the record of a version of `key`. Returns `None` if a compaction has dropped it.
-    pub fn locate_version(&self, key: &[u8], version: Version) -> Option<RecordRef> {
+    pub(crate) fn locate_version(&self, key: &[u8], version: Version) -> Option<RecordRef> {
         let next = Revision { main: version.main, sub: i64::from(version.sub) + 1 };
         (self.index.get(key)?.version_before(next)? == version).then(|| self.records.locate(version))
     }

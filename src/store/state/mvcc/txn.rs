@@ -37,7 +37,7 @@ type TxnPath = Vec<bool>;
 /// # Errors
 /// [`Error::Compacted`], [`Error::FutureRevision`], [`Error::LeaseNotFound`] or
 /// [`Error::KeyNotFound`]. Nothing has been written in that case.
-pub fn execute(
+pub(crate) fn execute(
     write_txn: &mut WriteTxn<'_>,
     reads: &mut Reads,
     request: &pb::TxnRequest,
@@ -49,7 +49,7 @@ pub fn execute(
 
 /// Returns an upper bound on a transaction's cost over all branches; see
 /// [`crate::state::Store::estimate_cost`].
-pub fn estimate_cost(reader: Reader<'_>, request: &pb::TxnRequest) -> u64 {
+pub(crate) fn estimate_cost(reader: Reader<'_>, request: &pb::TxnRequest) -> u64 {
     let cost = cost_breakdown(reader, request);
     let mut compare_steps = cost.compare_steps;
     if compare_steps > SEQUENTIAL_STEPS_MAX.get() {
@@ -98,7 +98,7 @@ fn cost_breakdown(reader: Reader<'_>, request: &pb::TxnRequest) -> TxnCost {
 
 /// Returns true if `is_cold` holds for a range whose values the transaction may need while it is
 /// applied.
-pub fn needs_values(request: &pb::TxnRequest, is_cold: &mut impl FnMut(KeyRange<'_>) -> bool) -> bool {
+pub(crate) fn needs_values(request: &pb::TxnRequest, is_cold: &mut impl FnMut(KeyRange<'_>) -> bool) -> bool {
     let mut by_value =
         request.compare.iter().filter(|compare| compare.target == pb::compare::CompareTarget::Value as i32);
     by_value.any(|compare| is_cold(KeyRange::new(&compare.key, &compare.range_end)))

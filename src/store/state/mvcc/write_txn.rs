@@ -18,7 +18,7 @@ use crate::state::lease::{LeaseMove, Leases};
 
 /// The working state of one command.
 #[derive(Debug)]
-pub struct WriteTxn<'a> {
+pub(crate) struct WriteTxn<'a> {
     index: &'a mut KeyIndex,
     records: &'a Records,
     /// The store's revision before the command.
@@ -52,7 +52,7 @@ pub struct OpCounts {
 
 /// A command's effect on the store's [`Sizes`](crate::state::Sizes).
 #[derive(Clone, Copy, Debug, Default)]
-pub struct ByteDelta {
+pub(crate) struct ByteDelta {
     /// The change in live bytes.
     pub live: i64,
     /// The change in bytes of superseded records and tombstones.
@@ -65,13 +65,13 @@ pub struct ByteDelta {
 
 /// The result of a finished [`WriteTxn`].
 #[derive(Debug)]
-pub struct WriteOutcome {
+pub(crate) struct WriteOutcome {
     /// The key changes, if any.
     pub batch: Option<SharedBatch>,
     /// Keys that changed their lease, in order.
     pub moves: Vec<LeaseMove>,
     /// True if the batch's bulk deletions, which `moves` omits, must be detached from their leases.
-    pub has_leased_bulk: bool,
+    pub(crate) has_leased_bulk: bool,
     /// The change in the store's size.
     pub bytes: ByteDelta,
     /// The number of operations of each kind.
@@ -80,7 +80,7 @@ pub struct WriteOutcome {
 
 impl<'a> WriteTxn<'a> {
     /// Begins a transaction on `index`, which is at `base_revision`.
-    pub fn new(
+    pub(crate) fn new(
         index: &'a mut KeyIndex,
         records: &'a Records,
         base_revision: i64,
@@ -105,17 +105,17 @@ impl<'a> WriteTxn<'a> {
     }
 
     /// Sets the budget of a read-only transaction.
-    pub fn with_budget(self, budget: Option<&'a ReadBudget>) -> Self {
+    pub(crate) fn with_budget(self, budget: Option<&'a ReadBudget>) -> Self {
         Self { budget, ..self }
     }
 
     /// Lets the transaction list deletions as changes, which watchers receive faster, up to `bytes`.
-    pub fn with_listed_deletes(self, bytes: usize) -> Self {
+    pub(crate) fn with_listed_deletes(self, bytes: usize) -> Self {
         Self { listed_bytes_left: bytes, ..self }
     }
 
     /// Ends the transaction and returns its outcome.
-    pub fn finish(self) -> WriteOutcome {
+    pub(crate) fn finish(self) -> WriteOutcome {
         let Self { mut batch, moves, has_leased_bulk, bytes, operations, .. } = self;
         batch.changes.shrink_to_fit();
         let batch = (batch.change_count() > 0).then(|| Arc::new(batch));
@@ -123,18 +123,18 @@ impl<'a> WriteTxn<'a> {
     }
 
     /// Returns the revision seen inside the transaction, which advances with the first change.
-    pub fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         self.base_revision + i64::from(self.batch.change_count() > 0)
     }
 
     /// Returns a reader that sees the transaction's own writes in the index, but not their records.
-    pub fn reader(&self) -> Reader<'_> {
+    pub(crate) fn reader(&self) -> Reader<'_> {
         let (revision, compact_revision) = (self.revision(), self.compact_revision);
         Reader { index: self.index, records: self.records, revision, compact_revision, budget: self.budget }
     }
 
     /// Counts a range operation.
-    pub fn count_range_op(&mut self) {
+    pub(crate) fn count_range_op(&mut self) {
         self.operations.ranges += 1;
     }
 
@@ -142,7 +142,7 @@ impl<'a> WriteTxn<'a> {
     ///
     /// # Errors
     /// [`Error::LeaseNotFound`] or [`Error::KeyNotFound`].
-    pub fn check_put(&self, request: &pb::PutRequest) -> Result<(), Error> {
+    pub(crate) fn check_put(&self, request: &pb::PutRequest) -> Result<(), Error> {
         if request.lease != 0 && !self.leases.is_some_and(|leases| leases.read().contains(request.lease)) {
             return Err(Error::LeaseNotFound);
         }
@@ -156,7 +156,7 @@ impl<'a> WriteTxn<'a> {
     /// Writes a key. The request must have passed [`WriteTxn::check_put`]. If the key has been
     /// deleted since that check, `ignore_value` and `ignore_lease` leave the value and the lease
     /// empty.
-    pub fn put(&mut self, request: &pb::PutRequest) {
+    pub(crate) fn put(&mut self, request: &pb::PutRequest) {
         self.operations.puts += 1;
         let revision = self.next_revision();
         let mut previous = None;
@@ -206,7 +206,7 @@ impl<'a> WriteTxn<'a> {
     }
 
     /// Deletes every key in `range`, in key order, and returns their number.
-    pub fn delete(&mut self, range: KeyRange<'_>) -> u64 {
+    pub(crate) fn delete(&mut self, range: KeyRange<'_>) -> u64 {
         self.operations.deletes += 1;
         let Self { index, records, batch, listed_bytes_left, has_leased_bulk, moves, bytes, .. } = self;
         let first_sub = batch.change_count();
@@ -239,7 +239,7 @@ impl<'a> WriteTxn<'a> {
     ///
     /// # Errors
     /// [`Error::LeaseNotFound`].
-    pub fn delete_lease_keys(&mut self, id: i64) -> Result<(), Error> {
+    pub(crate) fn delete_lease_keys(&mut self, id: i64) -> Result<(), Error> {
         // Only this thread changes the table, so its read lock blocks no other.
         let leases = self.leases.map(RwLock::read).filter(|leases| leases.contains(id)).ok_or(Error::LeaseNotFound)?;
         for key in leases.keys(id) {
@@ -252,7 +252,7 @@ impl<'a> WriteTxn<'a> {
     }
 
     /// Returns the revision of the next change.
-    pub fn next_revision(&self) -> Revision {
+    pub(crate) fn next_revision(&self) -> Revision {
         Revision { main: self.base_revision + 1, sub: self.batch.change_count().into() }
     }
 

@@ -22,14 +22,14 @@ pub struct CompactSlice {
     pub is_held: bool,
     /// The main revision up to which compaction is complete. Older versions remain only if they are
     /// visible at it.
-    pub completed_revision: i64,
+    pub(crate) completed_revision: i64,
     /// The number of dropped versions.
     pub dropped: usize,
 }
 
 impl Store {
     /// Returns true if the store has been compacted, and no slice is left to run.
-    pub fn is_compaction_done(&self) -> bool {
+    pub(crate) fn is_compaction_done(&self) -> bool {
         let completed_revision = self.writer.lock().completed_revision;
         (1..=completed_revision).contains(&self.compact_revision())
     }

@@ -81,7 +81,7 @@ impl RevisionSet {
 
 impl Store {
     /// Fixes the current state for an export. This is quick, so the caller can hold up the writer.
-    pub fn begin_export(&self) -> PendingExport {
+    pub(crate) fn begin_export(&self) -> PendingExport {
         let scan = self.begin_scan();
         let View { records, revision, compact_revision, .. } = self.view();
         PendingExport { scan, records, revision, compact_revision }
@@ -90,7 +90,7 @@ impl Store {
 
 impl PendingExport {
     /// Scans the index of `store`. Returns `None` if its state has been replaced. Blocks.
-    pub fn select(self, store: &Store) -> Option<Export> {
+    pub(crate) fn select(self, store: &Store) -> Option<Export> {
         let files = self.records.files();
         let mut omitted: Vec<_> = files.iter().map(|file| vec![u8::MAX; file.record_count().div_ceil(8)]).collect();
         let last_revisions: Vec<_> = files.iter().map(|file| file.last_revision()).collect();

@@ -31,7 +31,7 @@ pub struct Flushed {
 pub(super) struct RevisionSet(BTreeMap<(i64, i64), u64>);
 
 impl RevisionSet {
-    pub fn insert(&mut self, Revision { main, sub }: Revision) {
+    pub(crate) fn insert(&mut self, Revision { main, sub }: Revision) {
         *self.0.entry((main, sub / 64)).or_default() |= 1 << (sub % 64);
     }
 
@@ -55,7 +55,7 @@ impl Unflushed {
     }
 
     /// Yields the revision, tombstone flag and record of each retained version that the files lack.
-    pub fn records(&self) -> impl Iterator<Item = (Revision, bool, Record)> {
+    pub(crate) fn records(&self) -> impl Iterator<Item = (Revision, bool, Record)> {
         let dropped = self.flushed.dropped.lock();
         self.records
             .batches(self.flushed.revision + 1, self.revision)
@@ -66,7 +66,7 @@ impl Unflushed {
 
 impl StoreData {
     /// Returns the memory of the batches that the files lack.
-    pub fn unflushed_heap_bytes(&self) -> u64 {
+    pub(crate) fn unflushed_heap_bytes(&self) -> u64 {
         self.records.pushed_bytes() - self.flushed.bytes
     }
 
@@ -117,7 +117,7 @@ impl Store {
     /// Completes a flush. `files` are those of `unflushed`, followed by new ones with its records.
     /// Up to `heap_bytes` of recent history stay on the heap, where it is read most often. Does
     /// nothing if the state has been replaced.
-    pub fn install_flushed(&self, unflushed: &Unflushed, files: &[Arc<DataFile>], heap_bytes: u64) {
+    pub(crate) fn install_flushed(&self, unflushed: &Unflushed, files: &[Arc<DataFile>], heap_bytes: u64) {
         let _writer = self.writer.lock();
         let mut data = self.data.write();
         if data.generation == unflushed.generation {

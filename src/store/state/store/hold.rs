@@ -65,7 +65,7 @@ impl Holds {
 
     /// Gives a view of `data` to the holds below `revision`. The caller has the write lock on `data`,
     /// and is about to make those revisions unreadable.
-    pub fn pin_below(&self, revision: i64, data: &StoreData) {
+    pub(crate) fn pin_below(&self, revision: i64, data: &StoreData) {
         for held in self.0.lock().iter().filter_map(Weak::upgrade).filter(|held| held.revision < revision) {
             let mut state = held.state.lock();
             if matches!(*state, State::Retained) {
@@ -95,7 +95,7 @@ impl Store {
     }
 
     /// Like [`Store::hold`], without a view. Returns `None` if `revision` is compacted.
-    pub fn try_hold(&self, revision: i64) -> Option<Hold> {
+    pub(crate) fn try_hold(&self, revision: i64) -> Option<Hold> {
         let data = self.data.read();
         (data.compact_revision <= revision).then(|| self.holds.add(revision, State::Retained))
     }

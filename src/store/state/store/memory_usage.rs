@@ -36,7 +36,7 @@ impl Store {
 
     /// Returns the most memory that applying and flushing one delete of every key adds, or the expiry
     /// of every lease.
-    pub fn delete_bytes_max(&self) -> u64 {
+    pub(crate) fn delete_bytes_max(&self) -> u64 {
         let lease_count = self.lease_count() as u64;
         let leased_keys = self.leases.read().attached_key_count() as u64;
         let data = self.data.read();

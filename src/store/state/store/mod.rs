@@ -91,7 +91,7 @@ pub struct StoreData {
     /// The records of all versions in `index`.
     pub records: Records,
     /// The progress of flushing.
-    pub flushed: flush::Flushed,
+    pub(crate) flushed: flush::Flushed,
     /// `sizes.keys` is not maintained here; it comes from the index.
     pub sizes: Sizes,
     /// The total length of the live keys.
@@ -105,7 +105,7 @@ pub struct StoreData {
     /// True in replica mode.
     pub is_replica: bool,
     /// The number of calls to [`Store::replace`].
-    pub generation: u64,
+    pub(crate) generation: u64,
     /// True after [`Store::unload`]. `index` is then empty, and must not be served.
     pub is_unloaded: bool,
 }
@@ -191,7 +191,7 @@ impl Store {
 
     /// Returns the number of times the state has been replaced. A multi-step reader checks after
     /// each step that this is unchanged, to know that all steps saw the same state.
-    pub fn generation(&self) -> u64 {
+    pub(crate) fn generation(&self) -> u64 {
         self.data.read().generation
     }
 
@@ -248,7 +248,7 @@ impl Store {
     }
 
     /// Returns true if the history after revision `after` can be read without blocking.
-    pub fn is_history_on_heap(&self, after: i64) -> bool {
+    pub(crate) fn is_history_on_heap(&self, after: i64) -> bool {
         let data = self.data.read();
         data.records.files().is_empty() || after >= data.revision.min(data.records.first_heap_revision() - 1)
     }
@@ -266,7 +266,7 @@ impl Store {
     ///
     /// # Errors
     /// See [`Store::history`].
-    pub fn batches_after(
+    pub(crate) fn batches_after(
         &self,
         after: i64,
         limits: ReadLimits,
@@ -409,7 +409,7 @@ impl Store {
 
 impl StoreData {
     /// Pins the newest state.
-    pub fn view(&self) -> View {
+    pub(crate) fn view(&self) -> View {
         View {
             index: self.index.clone(),
             records: self.records.clone(),
@@ -419,7 +419,7 @@ impl StoreData {
     }
 
     /// See [`Store::cluster_version`].
-    pub fn cluster_version(&self) -> String {
+    pub(crate) fn cluster_version(&self) -> String {
         self.downgrade.clone().unwrap_or_else(|| ETCD_CLUSTER_VERSION.to_owned())
     }
 
@@ -435,7 +435,7 @@ impl StoreData {
     }
 
     /// Publishes a command's outcome and returns the resulting revision.
-    pub fn publish(&mut self, outcome: &WriteOutcome) -> i64 {
+    pub(crate) fn publish(&mut self, outcome: &WriteOutcome) -> i64 {
         if let Some(batch) = &outcome.batch {
             assert!(!self.is_unloaded, "no command is applied while the keys are unloaded");
             assert_eq!(batch.revision, self.revision + 1, "revisions are consecutive");

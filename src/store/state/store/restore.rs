@@ -57,7 +57,7 @@ impl Store {
     ///
     /// # Errors
     /// See [`Store::load`].
-    pub fn check_loadable<'a>(
+    pub(crate) fn check_loadable<'a>(
         meta: &Meta,
         files: impl Iterator<Item = (&'a Arc<DataFile>, &'a [u8])>,
     ) -> io::Result<()> {

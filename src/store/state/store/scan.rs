@@ -38,7 +38,7 @@ pub(in crate::state) struct Scans {
 
 impl Scans {
     /// Returns the revision up to which physical compaction may go.
-    pub fn compaction_limit(&self) -> i64 {
+    pub(crate) fn compaction_limit(&self) -> i64 {
         self.revisions.lock().iter().filter_map(Weak::upgrade).map(|revision| *revision).min().unwrap_or(i64::MAX)
     }
 }

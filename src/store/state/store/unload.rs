@@ -23,7 +23,7 @@ pub struct Unloaded<'a> {
 impl Store {
     /// Returns true if the state is so small that it can stay in the memory reserve while its
     /// replacement is loaded.
-    pub fn fits_beside_replacement(&self) -> bool {
+    pub(crate) fn fits_beside_replacement(&self) -> bool {
         let usage = self.memory_usage();
         usage.index_bytes + usage.lease_bytes <= memory_budget::RESERVE.bytes() as u64 / 4
     }

@@ -14,7 +14,7 @@ use super::*;
 use crate::state::auth::{Access, Caller, Change, Error as AuthError, Login, ROOT};
 
 /// The names of both users and roles.
-pub const NAMES: [&str; 4] = [ROOT, "u", "v", ""];
+pub(crate) const NAMES: [&str; 4] = [ROOT, "u", "v", ""];
 /// Nested, adjacent, unbounded and invalid ranges.
 const RANGES: [(&str, &str); 10] = [
     ("\0", "\0"),
@@ -38,7 +38,7 @@ struct User {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct AccessModel {
+pub(crate) struct AccessModel {
     is_enabled: bool,
     change_count: u64,
     users: BTreeMap<String, User>,
@@ -47,7 +47,7 @@ pub struct AccessModel {
 }
 
 /// Returns the commands that enable auth, with one user who has access to some of the keys.
-pub fn setup() -> [Command; 8] {
+pub(crate) fn setup() -> [Command; 8] {
     [
         changes::add_user(ROOT),
         changes::grant_role(ROOT, ROOT),
@@ -61,7 +61,7 @@ pub fn setup() -> [Command; 8] {
     .map(Command::Auth)
 }
 
-pub fn any_command() -> impl Strategy<Value = Command> {
+pub(crate) fn any_command() -> impl Strategy<Value = Command> {
     let fields = (select(&NAMES[..]), select(&NAMES[..]), select(&RANGES[..]), 0..3_i32, 0..16_u64);
     (0..20, fields).prop_map(|(choice, (user, role, (key, end), kind, revision))| {
         Command::Auth(match choice {
@@ -86,7 +86,7 @@ fn ensure(condition: bool, error: AuthError) -> Result<(), AuthError> {
 }
 
 impl AccessModel {
-    pub fn revision(&self) -> u64 {
+    pub(crate) fn revision(&self) -> u64 {
         self.change_count + 1
     }
 
@@ -98,7 +98,7 @@ impl AccessModel {
         self.users.get_mut(name).ok_or(AuthError::UserNotFound)
     }
 
-    pub fn change(&mut self, change: &Change) -> Result<(), AuthError> {
+    pub(crate) fn change(&mut self, change: &Change) -> Result<(), AuthError> {
         use AuthError::*;
         let since = self.revision() + 1;
         match change {
@@ -161,12 +161,12 @@ impl AccessModel {
         Ok(())
     }
 
-    pub fn log_in(&self, login: &Login) -> Result<(), AuthError> {
+    pub(crate) fn log_in(&self, login: &Login) -> Result<(), AuthError> {
         ensure(self.is_enabled, AuthError::NotEnabled)?;
         ensure(self.users.get(&login.user).is_some_and(|user| login.revision >= user.since), AuthError::OldRevision)
     }
 
-    pub fn alarm(&mut self, request: &pb::AlarmRequest) -> Vec<pb::AlarmMember> {
+    pub(crate) fn alarm(&mut self, request: &pb::AlarmRequest) -> Vec<pb::AlarmMember> {
         let alarm = (request.alarm, request.member_id);
         let listed = match request.action {
             0 => self.alarms.iter().copied().filter(|(kind, _)| [0, *kind].contains(&request.alarm)).collect(),
@@ -191,7 +191,7 @@ impl AccessModel {
     }
 
     /// Asserts that the store reports the model's alarms, users, roles and permissions.
-    pub fn check(&self, store: &Store) {
+    pub(crate) fn check(&self, store: &Store) {
         assert!(store.alarms().iter().map(|alarm| (alarm.alarm, alarm.member_id)).eq(self.alarms.iter().copied()));
         let auth = store.auth().load();
         assert_eq!((store.auth().is_enabled(), auth.revision()), (self.is_enabled, self.revision()));
@@ -255,7 +255,7 @@ impl Needs {
 
 impl Model {
     /// Checks the alarms and the caller's permissions, in etcd's order.
-    pub fn admit(&self, caller: Option<&Caller>, command: &Command) -> Result<(), Error> {
+    pub(crate) fn admit(&self, caller: Option<&Caller>, command: &Command) -> Result<(), Error> {
         let (access, mut needs) = (&self.access, Needs::default());
         let is_checked = access.is_enabled && caller != Some(&Caller::Cluster);
         match command {

@@ -6,7 +6,7 @@ use kelson_base::proto::authpb;
 use super::*;
 use crate::state::auth::{Access, Auth, Caller, Change, Error, Login, ROOT};
 
-pub fn add_user(name: &str) -> Change {
+pub(crate) fn add_user(name: &str) -> Change {
     Change::UserAdd(pb::AuthUserAddRequest {
         name: name.into(),
         hashed_password: "JDJhJA==".into(),
@@ -14,45 +14,45 @@ pub fn add_user(name: &str) -> Change {
     })
 }
 
-pub fn add_role(name: &str) -> Change {
+pub(crate) fn add_role(name: &str) -> Change {
     Change::RoleAdd(pb::AuthRoleAddRequest { name: name.into() })
 }
 
-pub fn grant_role(user: &str, role: &str) -> Change {
+pub(crate) fn grant_role(user: &str, role: &str) -> Change {
     Change::UserGrantRole(pb::AuthUserGrantRoleRequest { user: user.into(), role: role.into() })
 }
 
-pub fn revoke_role(user: &str, role: &str) -> Change {
+pub(crate) fn revoke_role(user: &str, role: &str) -> Change {
     Change::UserRevokeRole(pb::AuthUserRevokeRoleRequest { name: user.into(), role: role.into() })
 }
 
-pub fn grant_permission(role: &str, kind: Type, key: &str, range_end: &str) -> Change {
+pub(crate) fn grant_permission(role: &str, kind: Type, key: &str, range_end: &str) -> Change {
     let perm = authpb::Permission { perm_type: kind.into(), key: bytes(key), range_end: bytes(range_end) };
     Change::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest { name: role.into(), perm: Some(perm) })
 }
 
-pub fn revoke_permission(role: &str, key: &str, range_end: &str) -> Change {
+pub(crate) fn revoke_permission(role: &str, key: &str, range_end: &str) -> Change {
     let (key, range_end) = (bytes(key), bytes(range_end));
     Change::RoleRevokePermission(pb::AuthRoleRevokePermissionRequest { role: role.into(), key, range_end })
 }
 
-pub fn enable() -> Change {
+pub(crate) fn enable() -> Change {
     Change::Enable(pb::AuthEnableRequest {})
 }
 
-pub fn disable() -> Change {
+pub(crate) fn disable() -> Change {
     Change::Disable(pb::AuthDisableRequest {})
 }
 
-pub fn delete_user(name: &str) -> Change {
+pub(crate) fn delete_user(name: &str) -> Change {
     Change::UserDelete(pb::AuthUserDeleteRequest { name: name.into() })
 }
 
-pub fn delete_role(role: &str) -> Change {
+pub(crate) fn delete_role(role: &str) -> Change {
     Change::RoleDelete(pb::AuthRoleDeleteRequest { role: role.into() })
 }
 
-pub fn change_password(name: &str) -> Change {
+pub(crate) fn change_password(name: &str) -> Change {
     let hashed_password = "JDJiJA==".into();
     Change::UserChangePassword(pb::AuthUserChangePasswordRequest {
         name: name.into(),

@@ -5,6 +5,9 @@ use pb::request_op::Request;
 use pb::response_op::Response as OpResponse;
 
 use super::*;
+use crate::state::lease::LeaseInfo;
+use crate::state::meta::MetaError;
+use crate::state::store::Sizes;
 
 fn get(store: &Store, key: &str) -> String {
     format_records(&store.view().range(&range(key, "")).unwrap().kvs)

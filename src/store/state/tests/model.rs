@@ -14,7 +14,7 @@ use super::*;
 type Map = BTreeMap<Vec<u8>, Kv>;
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Kv {
+pub(crate) struct Kv {
     pub value: Vec<u8>,
     pub create_revision: i64,
     pub mod_revision: i64,
@@ -23,10 +23,10 @@ pub struct Kv {
 }
 
 /// `(is_put, key, new state, previous state)`.
-pub type ModelEvent = (bool, Vec<u8>, Option<Kv>, Option<Kv>);
+pub(crate) type ModelEvent = (bool, Vec<u8>, Option<Kv>, Option<Kv>);
 
 #[derive(Clone, Debug)]
-pub struct Model {
+pub(crate) struct Model {
     /// `states[r]` is the state at revision `r`. Revision 0 is never read.
     pub states: Vec<Rc<Map>>,
     pub events: BTreeMap<i64, Vec<ModelEvent>>,
@@ -45,7 +45,7 @@ struct PendingWrite {
 }
 
 impl Model {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let empty = Rc::new(Map::new());
         Self {
             states: vec![empty.clone(), empty],
@@ -58,25 +58,25 @@ impl Model {
         }
     }
 
-    pub fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         self.states.len() as i64 - 1
     }
 
-    pub fn newest(&self) -> &Map {
+    pub(crate) fn newest(&self) -> &Map {
         self.states.last().unwrap()
     }
 
-    pub fn lease_keys(&self, id: i64) -> Vec<Vec<u8>> {
+    pub(crate) fn lease_keys(&self, id: i64) -> Vec<Vec<u8>> {
         self.newest().iter().filter(|(_, kv)| kv.lease == id).map(|(key, _)| key.clone()).collect()
     }
 
-    pub fn apply(&mut self, command: &Command) -> Result<Response, Error> {
+    pub(crate) fn apply(&mut self, command: &Command) -> Result<Response, Error> {
         let (caller, command) = command.split_caller();
         self.admit(caller, command)?;
         self.execute(command)
     }
 
-    pub fn cluster_version(&self) -> String {
+    pub(crate) fn cluster_version(&self) -> String {
         self.downgrade.clone().unwrap_or_else(|| "3.7.0".into())
     }
 
@@ -152,7 +152,7 @@ impl Model {
         Ok(())
     }
 
-    pub fn check_revision(&self, revision: i64) -> Result<(), Error> {
+    pub(crate) fn check_revision(&self, revision: i64) -> Result<(), Error> {
         if revision > self.revision() {
             return Err(Error::FutureRevision);
         }
@@ -210,13 +210,13 @@ impl Model {
         pb::TxnResponse { header: None, succeeded, responses }
     }
 
-    pub fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
+    pub(crate) fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
         self.check_revision(request.revision)?;
         let at_rev = if request.revision > 0 { request.revision } else { self.revision() };
         Ok(execute_range(&self.states[at_rev as usize], request))
     }
 
-    pub fn txn(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
+    pub(crate) fn txn(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
         match self.clone().execute(&Command::Txn(request.clone()))? {
             Response::Txn(response) => Ok(response),
             other => panic!("{other:?}"),
@@ -224,7 +224,7 @@ impl Model {
     }
 
     /// Computes etcd's `HashKV` up to a readable revision.
-    pub fn hash(&self, at: i64) -> u32 {
+    pub(crate) fn hash(&self, at: i64) -> u32 {
         let visible = &self.states[at as usize];
         let visible = if visible.is_empty() { &self.states[self.compact_revision as usize] } else { visible };
         let mut hashed = b"key".to_vec();
@@ -248,7 +248,7 @@ impl Model {
 
     /// Returns the main revision and key of every version that compaction must retain, including
     /// tombstones.
-    pub fn retained(&self) -> BTreeSet<(i64, Vec<u8>)> {
+    pub(crate) fn retained(&self) -> BTreeSet<(i64, Vec<u8>)> {
         let mut retained = BTreeSet::new();
         let compacted = self.compact_revision.max(1);
         for (key, kv) in self.states[compacted as usize].iter() {
@@ -299,7 +299,7 @@ impl PendingWrite {
     }
 }
 
-pub fn record(key: &[u8], kv: &Kv) -> Record {
+pub(crate) fn record(key: &[u8], kv: &Kv) -> Record {
     Record::put(kelson_base::proto::Put {
         key,
         value: &kv.value,
@@ -349,7 +349,7 @@ fn compare_one(compare: &pb::Compare, kv: &Kv) -> bool {
     }
 }
 
-pub fn in_range(key: &[u8], start: &[u8], end: &[u8]) -> bool {
+pub(crate) fn in_range(key: &[u8], start: &[u8], end: &[u8]) -> bool {
     match end {
         [] => key == start,
         [0] => key >= start,

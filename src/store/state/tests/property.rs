@@ -13,6 +13,7 @@ use super::*;
 use crate::persist::gc;
 use crate::state::auth::Caller;
 use crate::state::mvcc::history::ReadLimits;
+use crate::state::store::Sizes;
 
 /// Few enough keys that operations collide, but enough for a tree of several levels. Some are
 /// prefixes of others, some contain zero bytes, and some are long.

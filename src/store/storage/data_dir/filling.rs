@@ -13,7 +13,7 @@ use super::{
 use crate::storage::fs::{Disk, Kind};
 
 /// Prefix of the temporary directory that an earlier release's restore may leave in its target.
-pub const TEMP_DIR_PREFIX: &str = ".kelson-restore-";
+pub(crate) const TEMP_DIR_PREFIX: &str = ".kelson-restore-";
 /// Entries that may remain in the data directory after `member/` has been removed.
 const LEFTOVERS: [&str; 7] = [LOST_AND_FOUND, LOST_MEMBER, LOCK, VERSION, "version.new", RESTORING, "fixtures"];
 /// The files of an earlier member that an import removes. The keys stay, because the earlier

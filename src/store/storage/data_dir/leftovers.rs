@@ -15,7 +15,7 @@ use crate::storage::fs::{Disk, RealDisk, parent_of};
 ///
 /// # Errors
 /// Fails if a directory cannot be listed.
-pub fn list_leftovers(state_dir: &Path, wal_dir: &Path) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn list_leftovers(state_dir: &Path, wal_dir: &Path) -> io::Result<Vec<PathBuf>> {
     let member = parent_of(state_dir);
     let root = parent_of(member);
     let mut found = Vec::new();

@@ -78,9 +78,9 @@ use crate::storage::encryption::Cipher;
 
 pub use self::error::Error;
 pub use self::etcd_files::{EtcdFiles, frozen_database_note};
-pub use self::filling::{TEMP_DIR_PREFIX, is_vacant, is_vacant_for_wal};
+pub use self::filling::{is_vacant, is_vacant_for_wal};
 pub use self::keys::check_keys;
-pub use self::leftovers::list_leftovers;
+pub(crate) use self::leftovers::list_leftovers;
 pub use self::lifecycle::{Lifecycle, Stage};
 pub use self::lost_member::{LOST_MEMBER, mark_lost_member, read_evidence, write_evidence};
 pub use self::misplaced::{find_member_in, find_member_nearby, find_misplaced_member};
@@ -89,11 +89,11 @@ pub use self::restore_claim::{RestoreClaim, discard_interrupted_replay};
 pub use self::restore_claim::{is_wal_dir_unused, mark_unfinished, remove_markers};
 pub use self::survey::{Contents, check_wal_writable, classify, has_identity, is_restoring};
 pub use self::takeover::Takeover;
-pub use self::volumes::Volumes;
+pub(crate) use self::volumes::Volumes;
 
 /// Layout version. Version 1 had snapshot files and a checkpoint; see `persist::upgrade`.
 /// Version 2 had data files of format 1 only, and needs no conversion.
-pub const FORMAT: u32 = 3;
+pub(crate) const FORMAT: u32 = 3;
 /// The database of an etcd member.
 pub const ETCD_DB: &str = "member/snap/db";
 /// The WAL of an etcd member without `--wal-dir`.
@@ -497,7 +497,7 @@ impl DataDir {
     }
 
     /// The directory of the index.
-    pub fn index_dir(&self) -> PathBuf {
+    pub(crate) fn index_dir(&self) -> PathBuf {
         self.paths.state.join(INDEX)
     }
 
@@ -592,7 +592,7 @@ fn ignore_not_writable(result: Result<(), Error>) -> Result<(), Error> {
 }
 
 /// Removes a file or a directory tree, without syncing. Of a symbolic link, it removes only the link.
-pub fn remove_all(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+pub(crate) fn remove_all(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     if disk.kind(path)? != Some(Kind::Dir) || path.is_symlink() {
         return disk.remove(path);
     }

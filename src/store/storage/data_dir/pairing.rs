@@ -118,7 +118,7 @@ impl DataDir {
     ///
     /// # Errors
     /// Fails if the manifest belongs to another incarnation.
-    pub fn pair_manifest(&self, stored: Option<u64>) -> Result<u64, Error> {
+    pub(crate) fn pair_manifest(&self, stored: Option<u64>) -> Result<u64, Error> {
         let id = self.incarnation(&self.labels()?, stored)?;
         match stored.is_none_or(|stored| stored == id) {
             true => Ok(id),

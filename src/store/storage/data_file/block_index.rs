@@ -34,12 +34,12 @@ struct BlockInfo {
 }
 
 impl BlockIndex {
-    pub fn new(first_main: i64) -> Self {
+    pub(crate) fn new(first_main: i64) -> Self {
         Self { first_main, ..Self::default() }
     }
 
     /// Returns `None` if `revision` is too far from the first one to be in this file.
-    pub fn pack(&self, revision: Revision) -> Option<u64> {
+    pub(crate) fn pack(&self, revision: Revision) -> Option<u64> {
         let main = u32::try_from(revision.main.checked_sub(self.first_main)?).ok()?;
         Some(u64::from(main) << 32 | u64::from(u32::try_from(revision.sub).ok()?))
     }
@@ -49,7 +49,7 @@ impl BlockIndex {
     }
 
     /// Adds the next record. Returns `None` if its revision is out of order or range.
-    pub fn push_revision(&mut self, revision: Revision) -> Option<()> {
+    pub(crate) fn push_revision(&mut self, revision: Revision) -> Option<()> {
         debug_assert!(self.run_ends.is_empty(), "a complete index takes no more records");
         let packed = self.pack(revision).filter(|packed| Some(packed) > self.revisions.last())?;
         self.revisions.push(packed);
@@ -57,21 +57,21 @@ impl BlockIndex {
     }
 
     /// Adds the next block. Returns `None` if the file would be too large.
-    pub fn push_block(&mut self, bytes: u64, crc: u32, end_ordinal: usize) -> Option<()> {
+    pub(crate) fn push_block(&mut self, bytes: u64, crc: u32, end_ordinal: usize) -> Option<()> {
         let end_bytes = u32::try_from(self.bytes_before(self.blocks.len()).checked_add(bytes)?).ok()?;
         self.blocks.push(BlockInfo { end_bytes, end_ordinal: u32::try_from(end_ordinal).ok()?, crc });
         Some(())
     }
 
-    pub fn record_count(&self) -> usize {
+    pub(crate) fn record_count(&self) -> usize {
         self.run_ends.last().map_or(self.revisions.len(), |end| *end as usize)
     }
 
-    pub fn block_count(&self) -> usize {
+    pub(crate) fn block_count(&self) -> usize {
         self.blocks.len()
     }
 
-    pub fn revision(&self, ordinal: usize) -> Revision {
+    pub(crate) fn revision(&self, ordinal: usize) -> Revision {
         if self.run_ends.is_empty() {
             return self.unpack(self.revisions[ordinal]);
         }
@@ -99,7 +99,7 @@ impl BlockIndex {
     }
 
     /// Returns the ordinal of `revision`, or as the error that of the next record.
-    pub fn find(&self, revision: Revision) -> Result<usize, usize> {
+    pub(crate) fn find(&self, revision: Revision) -> Result<usize, usize> {
         let mains = self.revisions.last().map_or(0, |last| last >> 32) + 1;
         let fraction = revision.main.saturating_sub(self.first_main) as f64 / mains as f64;
         let pos = partition_point_near(&self.revisions, fraction, |packed| self.unpack(*packed) < revision);
@@ -118,17 +118,17 @@ impl BlockIndex {
     }
 
     /// Returns the blocks with the two copies of the dictionary, if the file has one.
-    pub fn dictionary_blocks(&self) -> Option<[usize; 2]> {
+    pub(crate) fn dictionary_blocks(&self) -> Option<[usize; 2]> {
         self.ordinals(0).is_empty().then(|| [0, self.record_blocks - 1])
     }
 
     /// Returns the blocks that hold records.
-    pub fn blocks_with_records(&self) -> Range<usize> {
+    pub(crate) fn blocks_with_records(&self) -> Range<usize> {
         self.dictionary_blocks().map_or(0..self.record_blocks, |[first, second]| first + 1..second)
     }
 
     /// Returns the record block that holds `ordinal`.
-    pub fn block_of(&self, ordinal: usize) -> usize {
+    pub(crate) fn block_of(&self, ordinal: usize) -> usize {
         let fraction = ordinal as f64 / self.record_count() as f64;
         partition_point_near(&self.blocks[..self.record_blocks], fraction, |block| {
             block.end_ordinal as usize <= ordinal
@@ -136,30 +136,30 @@ impl BlockIndex {
     }
 
     /// Returns the ordinals that a block covers.
-    pub fn ordinals(&self, block: usize) -> Range<usize> {
+    pub(crate) fn ordinals(&self, block: usize) -> Range<usize> {
         let is_first = block == 0 || block == self.record_blocks;
         (if is_first { 0 } else { self.blocks[block - 1].end_ordinal as usize })
             ..self.blocks[block].end_ordinal as usize
     }
 
     /// Returns the total size of the blocks before `block`.
-    pub fn bytes_before(&self, block: usize) -> u64 {
+    pub(crate) fn bytes_before(&self, block: usize) -> u64 {
         block.checked_sub(1).map_or(0, |previous| self.blocks[previous].end_bytes.into())
     }
 
-    pub fn block_bytes(&self, block: usize) -> u64 {
+    pub(crate) fn block_bytes(&self, block: usize) -> u64 {
         self.bytes_before(block + 1) - self.bytes_before(block)
     }
 
-    pub fn crc(&self, block: usize) -> u32 {
+    pub(crate) fn crc(&self, block: usize) -> u32 {
         self.blocks[block].crc
     }
 
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         size_of_val(&*self.revisions) + size_of_val(&*self.run_ends) + size_of_val(&*self.blocks)
     }
 
-    pub fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let (mut out, mut previous) = (vec![BLOCK_INDEX], self.first_main);
         encode_varint(self.record_blocks as u64, &mut out);
         for block in 0..self.blocks.len() {
@@ -176,7 +176,7 @@ impl BlockIndex {
     }
 
     /// Returns `None` if `block` is malformed or describes no record.
-    pub fn decode(block: &[u8], first_main: i64) -> Option<Self> {
+    pub(crate) fn decode(block: &[u8], first_main: i64) -> Option<Self> {
         let rest = &mut block.strip_prefix(&[BLOCK_INDEX])?;
         let mut index = Self { record_blocks: usize::try_from(take_varint(rest)?).ok()?, ..Self::new(first_main) };
         let (mut main, mut entries) = (first_main, 0_usize);

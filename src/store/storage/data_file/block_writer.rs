@@ -16,7 +16,7 @@ use crate::storage::fs::{self, File, OpenMode};
 const WRITE_BYTES: usize = 256 << 10;
 
 /// Writes one file from finished blocks. Dropping it leaves the file to [`DataFiles::remove_unused`].
-pub struct BlockWriter {
+pub(crate) struct BlockWriter {
     dir: Arc<DataFiles>,
     /// Describes the blocks written so far.
     pub(super) meta: FileMeta,
@@ -29,7 +29,7 @@ pub struct BlockWriter {
 
 impl BlockWriter {
     /// Creates a file with a new number and the current key. See [`FileMeta::format`].
-    pub fn create(dir: &Arc<DataFiles>, format: Option<u32>, salt: impl FnOnce(u64) -> u64) -> io::Result<Self> {
+    pub(crate) fn create(dir: &Arc<DataFiles>, format: Option<u32>, salt: impl FnOnce(u64) -> u64) -> io::Result<Self> {
         check_cancelled()?;
         let _guard = dir.enter()?;
         let number = dir.next_number();
@@ -45,12 +45,12 @@ impl BlockWriter {
     }
 
     /// Returns the number of blocks written so far.
-    pub fn blocks(&self) -> u32 {
+    pub(crate) fn blocks(&self) -> u32 {
         self.meta.blocks
     }
 
     /// Appends a block.
-    pub fn push(&mut self, block: &[u8]) -> io::Result<()> {
+    pub(crate) fn push(&mut self, block: &[u8]) -> io::Result<()> {
         Framing { salt: self.meta.salt, key: self.key.as_deref() }.encode(self.meta.blocks, block, &mut self.buffer);
         self.meta.blocks += 1;
         self.meta.block_bytes = self.meta.block_bytes.saturating_add(block.len() as u32);
@@ -71,7 +71,7 @@ impl BlockWriter {
     }
 
     /// Syncs the file, whose last block must be its block index, and opens it as `meta` describes it.
-    pub fn finish(mut self, meta: FileMeta) -> io::Result<Arc<DataFile>> {
+    pub(crate) fn finish(mut self, meta: FileMeta) -> io::Result<Arc<DataFile>> {
         self.write(true)?;
         let file = DataFile::open(&self.dir, FileMeta { number: self.meta.number, ..meta })?;
         file.set_committed(false);

@@ -19,34 +19,34 @@ struct Slot<V> {
 }
 
 impl<K: Copy + Eq + Hash, V: Clone> Cache<K, V> {
-    pub fn new(capacity: usize) -> Self {
+    pub(crate) fn new(capacity: usize) -> Self {
         Self { slots: HashMap::new(), clock: VecDeque::new(), weight: 0, capacity }
     }
 
     /// Evicts values until their weight is at most `capacity`, and keeps it there.
-    pub fn set_capacity(&mut self, capacity: usize) {
+    pub(crate) fn set_capacity(&mut self, capacity: usize) {
         self.capacity = capacity;
         while self.weight > capacity {
             self.evict();
         }
     }
 
-    pub fn capacity(&self) -> usize {
+    pub(crate) fn capacity(&self) -> usize {
         self.capacity
     }
 
-    pub fn weight(&self) -> usize {
+    pub(crate) fn weight(&self) -> usize {
         self.weight
     }
 
-    pub fn get(&mut self, key: K) -> Option<V> {
+    pub(crate) fn get(&mut self, key: K) -> Option<V> {
         let slot = self.slots.get_mut(&key)?;
         slot.was_used = true;
         Some(slot.value.clone())
     }
 
     /// Adds or replaces a value, unless it exceeds the whole capacity.
-    pub fn insert(&mut self, key: K, value: V, weight: usize) {
+    pub(crate) fn insert(&mut self, key: K, value: V, weight: usize) {
         if weight > self.capacity {
             return;
         }
@@ -63,7 +63,7 @@ impl<K: Copy + Eq + Hash, V: Clone> Cache<K, V> {
     }
 
     /// Evicts one value, if there is any.
-    pub fn evict(&mut self) {
+    pub(crate) fn evict(&mut self) {
         while let Some(key) = self.clock.pop_front() {
             let slot = self.slots.get_mut(&key).expect("the clock holds the keys of the slots");
             if !std::mem::take(&mut slot.was_used) {
@@ -76,7 +76,7 @@ impl<K: Copy + Eq + Hash, V: Clone> Cache<K, V> {
     }
 
     /// Removes a value, in time proportional to the size of the cache.
-    pub fn remove(&mut self, key: K) -> Option<V> {
+    pub(crate) fn remove(&mut self, key: K) -> Option<V> {
         let slot = self.slots.remove(&key)?;
         self.clock.retain(|other| *other != key);
         self.weight -= slot.weight;

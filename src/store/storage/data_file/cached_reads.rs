@@ -66,7 +66,7 @@ impl DataFile {
 
     /// Like [`DataFile::read_from`], but through the cache, so that watchers which replay the same
     /// history decode it once.
-    pub fn read_cached_from(&self, from: Revision) -> io::Result<Vec<(Version, Record)>> {
+    pub(crate) fn read_cached_from(&self, from: Revision) -> io::Result<Vec<(Version, Record)>> {
         let ordinal = self.index.find(from).unwrap_or_else(|next| next);
         let number = self.index.block_of(ordinal);
         let ordinals = self.index.ordinals(number);

@@ -46,7 +46,7 @@ pub(super) struct RecordCompressor {
 
 impl RecordCompressor {
     /// An empty `dictionary` stands for none.
-    pub fn new(dictionary: &[u8]) -> io::Result<Self> {
+    pub(crate) fn new(dictionary: &[u8]) -> io::Result<Self> {
         let mut compressor = Compressor::with_dictionary(LEVEL, dictionary)?;
         compressor.set_parameter(CParameter::DictIdFlag(false))?;
         if !dictionary.is_empty() {
@@ -56,7 +56,7 @@ impl RecordCompressor {
     }
 
     /// Returns the compressed form of `record`, or `None` if it is better stored as it is.
-    pub fn compress(&mut self, record: &Record) -> io::Result<Option<&[u8]>> {
+    pub(crate) fn compress(&mut self, record: &Record) -> io::Result<Option<&[u8]>> {
         let size = record.size();
         if size < RECORD_BYTES_MIN.get() {
             return Ok(None);

@@ -14,7 +14,7 @@ use super::{DataFile, DataFiles, Writer};
 
 impl DataFile {
     /// Appends the live records to `writer`, which encodes them again.
-    pub fn write_live(&self, writer: &mut Writer) -> io::Result<()> {
+    pub(crate) fn write_live(&self, writer: &mut Writer) -> io::Result<()> {
         let dead = self.dead();
         for number in self.live_blocks(&dead) {
             for (ordinal, (version, record)) in self.index.ordinals(number).zip(self.read_records(number)?) {
@@ -28,7 +28,7 @@ impl DataFile {
 
     /// Copies the live records to a new file in `dir`, or returns `None` if there are none. They keep
     /// their encoding and their dictionary, so the copy takes no more space than they do here.
-    pub fn copy_live(&self, dir: &Arc<DataFiles>) -> io::Result<Option<Arc<Self>>> {
+    pub(crate) fn copy_live(&self, dir: &Arc<DataFiles>) -> io::Result<Option<Arc<Self>>> {
         let dead = self.dead();
         let dictionary = self.read_dictionary(Blocking::Allowed)?.unwrap_or_default();
         let mut entry_blocks = self.entry_blocks();
@@ -60,7 +60,7 @@ impl DataFile {
     }
 
     /// Returns true if the file's dictionary may hold fragments of compacted records.
-    pub fn has_stale_dictionary(&self) -> bool {
+    pub(crate) fn has_stale_dictionary(&self) -> bool {
         self.has_dictionary() && (self.meta().has_stale_dictionary || self.live_record_count() < self.record_count())
     }
 }

@@ -22,7 +22,7 @@ pub(super) fn parse_block(block: &Bytes) -> Option<Bytes> {
 
 impl DataFile {
     /// Returns true if the file's records are compressed with a dictionary.
-    pub fn has_dictionary(&self) -> bool {
+    pub(crate) fn has_dictionary(&self) -> bool {
         self.index.dictionary_blocks().is_some()
     }
 

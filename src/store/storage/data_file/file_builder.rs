@@ -25,12 +25,12 @@ pub(super) struct FileBuilder {
     /// See [`FileMeta::is_compressed`].
     pub is_compressed: bool,
     /// See [`FileMeta::has_stale_dictionary`].
-    pub has_stale_dictionary: bool,
+    pub(crate) has_stale_dictionary: bool,
 }
 
 impl FileBuilder {
     /// Creates a file whose records start with `first`. An empty `dictionary` stands for none.
-    pub fn create(dir: &Arc<DataFiles>, first: &Version, dictionary: &[u8]) -> io::Result<Self> {
+    pub(crate) fn create(dir: &Arc<DataFiles>, first: &Version, dictionary: &[u8]) -> io::Result<Self> {
         let mut file = Self {
             blocks: BlockWriter::create(dir, Some(FORMAT), |number| number << 32 | u64::from(first.checksum))?,
             index: BlockIndex::new(first.main),
@@ -51,17 +51,17 @@ impl FileBuilder {
     }
 
     /// Returns the size of the blocks and entries so far.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         u64::from(self.blocks.meta.block_bytes) + self.entry_bytes as u64
     }
 
     /// Returns false if `revision` is too far from the file's first.
-    pub fn can_hold(&self, revision: Revision) -> bool {
+    pub(crate) fn can_hold(&self, revision: Revision) -> bool {
         self.index.pack(revision).is_some()
     }
 
     /// Describes the next record.
-    pub fn push_entry(&mut self, key: &[u8], version: &Version) {
+    pub(crate) fn push_entry(&mut self, key: &[u8], version: &Version) {
         self.index.push_revision(version.revision()).expect("the revision follows the others and fits the file");
         if self.entries.last().is_none_or(|(block, _)| block.len() >= BLOCK_BYTES.get()) {
             self.entries.push((vec![ENTRIES], 0));
@@ -77,7 +77,7 @@ impl FileBuilder {
     }
 
     /// Appends the block with the records that were described since the last one.
-    pub fn push_records(&mut self, block: &[u8]) -> io::Result<()> {
+    pub(crate) fn push_records(&mut self, block: &[u8]) -> io::Result<()> {
         self.push_block(block, self.index.record_count())
     }
 
@@ -88,7 +88,7 @@ impl FileBuilder {
         self.blocks.push(block)
     }
 
-    pub fn finish(mut self) -> io::Result<Arc<DataFile>> {
+    pub(crate) fn finish(mut self) -> io::Result<Arc<DataFile>> {
         if let Some(block) = self.dictionary_copy.take() {
             self.push_block(&block, self.index.record_count())?;
         }

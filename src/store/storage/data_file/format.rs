@@ -40,16 +40,16 @@ use prost::encoding::encode_varint;
 use crate::storage::encryption::{DataKey, OVERHEAD_BYTES};
 
 /// The format of new files.
-pub const FORMAT: u32 = 2;
+pub(crate) const FORMAT: u32 = 2;
 const MAGIC: &[u8; 8] = b"kelsondf";
 /// The size of the magic number and the format version.
 pub(super) const PREAMBLE_BYTES: usize = MAGIC.len() + size_of::<u32>();
 /// The block number in the position of the frame with the key.
 pub(super) const KEY_FRAME: u32 = u32::MAX;
 /// The size of a frame's length field.
-pub const LENGTH_BYTES: usize = 4;
+pub(crate) const LENGTH_BYTES: usize = 4;
 /// The bytes that a frame adds to its body.
-pub const FRAME_BYTES: usize = LENGTH_BYTES + 4;
+pub(crate) const FRAME_BYTES: usize = LENGTH_BYTES + 4;
 /// A block ends with the record or entry that takes it to this size, before compression. Blocks are
 /// small because a list in key order reads and verifies one for each record.
 pub(super) const BLOCK_BYTES: Tunable<usize> = Tunable::small_in_simulation(4 << 10, 128);
@@ -110,7 +110,7 @@ impl FileMeta {
     }
 
     /// Returns a number that identifies the file's content on every member.
-    pub fn id(&self) -> u64 {
+    pub(crate) fn id(&self) -> u64 {
         self.salt ^ u64::from(self.checksum) << 32
     }
 
@@ -177,7 +177,7 @@ impl Framing<'_> {
 }
 
 /// Returns the total size of the frame that starts `bytes`, or `None` if its length is incomplete.
-pub fn frame_len(bytes: &[u8]) -> Option<usize> {
+pub(crate) fn frame_len(bytes: &[u8]) -> Option<usize> {
     Some((u32::from_le_bytes(*bytes.first_chunk()?) as usize).saturating_add(FRAME_BYTES))
 }
 
@@ -194,7 +194,7 @@ pub(super) struct Item<'a> {
 }
 
 impl<'a> Item<'a> {
-    pub fn encode(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         encode_varint(self.revision.main as u64, out);
         encode_varint((self.revision.sub as u64) << 1 | u64::from(self.is_tombstone), out);
         encode_varint(self.record.len() as u64, out);
@@ -202,7 +202,7 @@ impl<'a> Item<'a> {
     }
 
     /// Iterates over `items` up to the first malformed one.
-    pub fn iter(mut items: &'a [u8]) -> impl Iterator<Item = Self> {
+    pub(crate) fn iter(mut items: &'a [u8]) -> impl Iterator<Item = Self> {
         std::iter::from_fn(move || {
             let (main, tagged_sub) = (take_varint(&mut items)? as i64, take_varint(&mut items)?);
             let revision = Revision { main, sub: u32::try_from(tagged_sub >> 1).ok()?.into() };
@@ -211,7 +211,7 @@ impl<'a> Item<'a> {
     }
 
     /// Copies the record to the heap. Returns `None` if it is malformed.
-    pub fn parse(&self) -> Option<(Version, Record)> {
+    pub(crate) fn parse(&self) -> Option<(Version, Record)> {
         let record = Record::from_bytes(self.record).ok()?;
         Some((Version::of(self.revision, self.is_tombstone, &record), record))
     }

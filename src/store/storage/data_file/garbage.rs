@@ -34,7 +34,7 @@ pub(super) fn is_dead(bitmap: &[u8], ordinal: usize) -> bool {
 }
 
 impl Garbage {
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.bitmap.len() + self.weights.as_deref().map_or(0, size_of_val)
     }
 
@@ -78,7 +78,7 @@ fn weights_of(index: &BlockIndex, sizes: &[u32]) -> Box<[u16]> {
 
 impl DataFile {
     /// Records that compaction has dropped the version at `revision`, which must be in this file.
-    pub fn mark_dead(&self, revision: Revision) {
+    pub(crate) fn mark_dead(&self, revision: Revision) {
         self.garbage.lock().mark(&self.index, self.index.find(revision).expect("a flushed version is in its file"));
     }
 
@@ -94,7 +94,7 @@ impl DataFile {
 
     /// Estimates the bytes that a rewrite would free. Equals [`DataFile::bytes`] exactly if every
     /// record is dead, and 0 exactly if none is.
-    pub fn garbage_bytes(&self) -> u64 {
+    pub(crate) fn garbage_bytes(&self) -> u64 {
         let garbage = self.garbage.lock();
         let records = self.index.record_count();
         if garbage.records == records {
@@ -113,7 +113,7 @@ impl DataFile {
     }
 
     /// Returns the number of records that are not dead.
-    pub fn live_record_count(&self) -> usize {
+    pub(crate) fn live_record_count(&self) -> usize {
         self.index.record_count() - self.garbage.lock().records
     }
 
@@ -123,7 +123,7 @@ impl DataFile {
     }
 
     /// Estimates the size of the live records before compression.
-    pub fn estimate_live_record_bytes(&self) -> u64 {
+    pub(crate) fn estimate_live_record_bytes(&self) -> u64 {
         let blocks = self.index.blocks_with_records();
         let stored_bytes = self.index.bytes_before(blocks.end) - self.index.bytes_before(blocks.start);
         let live_bytes = stored_bytes.saturating_sub(self.garbage.lock().bytes);
@@ -137,13 +137,13 @@ impl DataFile {
     }
 
     /// Returns true if [`DataFile::weigh_records`] may correct [`DataFile::garbage_bytes`].
-    pub fn needs_weighing(&self) -> bool {
+    pub(crate) fn needs_weighing(&self) -> bool {
         let garbage = self.garbage.lock();
         garbage.weights.is_none() && (1..self.index.record_count()).contains(&garbage.records)
     }
 
     /// Reads the sizes of the records, by which dead ones count from now on.
-    pub fn weigh_records(&self) -> io::Result<()> {
+    pub(crate) fn weigh_records(&self) -> io::Result<()> {
         let mut sizes = vec![1; self.index.record_count()];
         for (number, ..) in self.entry_blocks() {
             let entries = match self.read_block(number) {

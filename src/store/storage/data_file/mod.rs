@@ -38,17 +38,18 @@ use std::sync::{Arc, OnceLock, Weak};
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 
-pub use self::block_writer::BlockWriter;
+pub(crate) use self::block_writer::BlockWriter;
 use self::cache::Cache;
 use self::cached_reads::CachedBlock;
 use self::compression::Dictionary;
 pub use self::entry_blocks::EntryBlocks;
 pub use self::format::{FileMeta, invalid};
 use self::peer_records::RecordPeers;
-pub use self::pin::FilePin;
+pub(crate) use self::pin::FilePin;
 pub use self::reader::DataFile;
 pub use self::salvage::Salvaged;
-pub use self::writer::{Writer, estimate_stored_bytes, tombstone_bytes_max};
+pub use self::writer::Writer;
+pub(crate) use self::writer::{estimate_stored_bytes, tombstone_bytes_max};
 use kelson_base::member_scope::MemberScope;
 use kelson_base::proto::keys::WrappedKey;
 use kelson_base::tunable::Tunable;
@@ -144,7 +145,7 @@ impl DataFiles {
     }
 
     /// Returns the number of files that were marked as damaged since the last call.
-    pub fn take_damage_count(&self) -> u64 {
+    pub(crate) fn take_damage_count(&self) -> u64 {
         self.damage_count.swap(0, Ordering::Relaxed)
     }
 
@@ -239,7 +240,7 @@ impl DataFiles {
     /// # Errors
     /// Fails if the member has stopped, or if its path now leads to another directory. An operator may
     /// move a restored directory into place before stopping the old process.
-    pub fn enter(&self) -> io::Result<impl Sized + '_> {
+    pub(crate) fn enter(&self) -> io::Result<impl Sized + '_> {
         let guard = self.options.write_gate.enter()?;
         if self.parent.is_some() && self.current_parent()? != self.parent {
             let reason = "the directory was moved or replaced while the member was running";
@@ -305,7 +306,7 @@ impl DataFiles {
     }
 
     /// Returns the ID of [`DataFiles::key`], or 0 if there is none.
-    pub fn key_id(&self) -> u64 {
+    pub(crate) fn key_id(&self) -> u64 {
         self.key().map_or(0, |key| key.id())
     }
 
@@ -321,7 +322,7 @@ impl DataFiles {
     }
 
     /// Returns true if new files are compressed.
-    pub fn compresses(&self) -> bool {
+    pub(crate) fn compresses(&self) -> bool {
         self.options.compresses_encrypted || self.key().is_none()
     }
 
@@ -337,12 +338,12 @@ impl DataFiles {
     }
 
     /// Ensures that new files get higher numbers than `number`.
-    pub fn reserve_number(&self, number: u64) {
+    pub(crate) fn reserve_number(&self, number: u64) {
         self.next_number.fetch_max(number.saturating_add(1), Ordering::Relaxed);
     }
 
     /// Returns a number that no file has had.
-    pub fn next_number(&self) -> u64 {
+    pub(crate) fn next_number(&self) -> u64 {
         self.next_number.fetch_add(1, Ordering::Relaxed)
     }
 
@@ -379,7 +380,7 @@ impl DataFiles {
     }
 
     /// Returns the first failure to read a needed record. The member must stop after one.
-    pub fn corruption(&self) -> Option<&str> {
+    pub(crate) fn corruption(&self) -> Option<&str> {
         self.corruption.get().map(String::as_str)
     }
 
@@ -420,7 +421,7 @@ impl DataFiles {
 }
 
 /// Returns the number of a data file or of its marker, or `None` for any other name.
-pub fn number_of(name: &str) -> Option<u64> {
+pub(crate) fn number_of(name: &str) -> Option<u64> {
     let (number, _) = name
         .split_once('.')
         .filter(|(number, extension)| number.len() == 10 && ["data", SUSPECT].contains(extension))?;
@@ -428,7 +429,7 @@ pub fn number_of(name: &str) -> Option<u64> {
 }
 
 /// Adds `path` to the message of `error`, and keeps its kind and its cause.
-pub fn with_path(path: &Path, error: io::Error) -> io::Error {
+pub(crate) fn with_path(path: &Path, error: io::Error) -> io::Error {
     #[derive(Debug, thiserror::Error)]
     #[error("{}: {source}", path.display())]
     struct FileError {

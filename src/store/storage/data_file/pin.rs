@@ -10,14 +10,14 @@ use super::{DataFile, DataFiles};
 
 /// Keeps a file from being deleted until [`DataFiles::revoke_pins`]. After that, the file is readable
 /// for as long as the store uses it.
-pub struct FilePin {
+pub(crate) struct FilePin {
     file: Weak<DataFile>,
     strong: Mutex<Option<Arc<DataFile>>>,
 }
 
 impl FilePin {
     /// Pins `file`.
-    pub fn new(file: &Arc<DataFile>) -> Arc<Self> {
+    pub(crate) fn new(file: &Arc<DataFile>) -> Arc<Self> {
         let pin = Arc::new(Self { file: Arc::downgrade(file), strong: Mutex::new(Some(file.clone())) });
         let mut pins = file.frames.dir.pins.lock();
         if pins.len() == pins.capacity() {
@@ -31,7 +31,7 @@ impl FilePin {
     ///
     /// # Errors
     /// Fails if the pin was revoked and the file has been replaced.
-    pub fn get(&self) -> io::Result<Arc<DataFile>> {
+    pub(crate) fn get(&self) -> io::Result<Arc<DataFile>> {
         self.file
             .upgrade()
             .ok_or_else(|| io::Error::other("a data file of this transfer was deleted to free disk space"))

@@ -48,7 +48,7 @@ pub(super) struct Frames {
 
 impl Frames {
     /// Reads the file's header.
-    pub fn open(dir: &Arc<DataFiles>, meta: FileMeta) -> io::Result<Self> {
+    pub(crate) fn open(dir: &Arc<DataFiles>, meta: FileMeta) -> io::Result<Self> {
         let mut frames = Self { dir: dir.clone(), meta, key: None, start: PREAMBLE_BYTES as u64 };
         let frame = frames.read_frame_at(frames.start)?;
         let has_preamble = frames.read(0..frames.start)? == meta.preamble();
@@ -67,20 +67,20 @@ impl Frames {
         Ok(frames)
     }
 
-    pub fn framing(&self) -> Framing<'_> {
+    pub(crate) fn framing(&self) -> Framing<'_> {
         Framing { salt: self.meta.salt, key: self.key.as_deref() }
     }
 
-    pub fn path(&self) -> PathBuf {
+    pub(crate) fn path(&self) -> PathBuf {
         self.dir.path.join(self.meta.name())
     }
 
-    pub fn corrupt(&self, reason: impl Into<String>) -> io::Error {
+    pub(crate) fn corrupt(&self, reason: impl Into<String>) -> io::Error {
         with_path(&self.path(), invalid(reason))
     }
 
     /// Reads a frame whose length is unknown.
-    pub fn read_frame_at(&self, offset: u64) -> io::Result<Bytes> {
+    pub(crate) fn read_frame_at(&self, offset: u64) -> io::Result<Bytes> {
         let len = format::frame_len(&self.read(offset..offset + LENGTH_BYTES as u64)?).unwrap_or(0);
         self.read_checked(offset..offset + len as u64)
     }
@@ -195,7 +195,7 @@ impl DataFile {
     }
 
     /// Returns the memory that the open file uses.
-    pub fn memory_bytes(&self) -> u64 {
+    pub(crate) fn memory_bytes(&self) -> u64 {
         (size_of::<Self>() + self.index.memory_bytes() + self.garbage.lock().memory_bytes()) as u64
     }
 
@@ -205,7 +205,7 @@ impl DataFile {
     }
 
     /// Returns true if `revision` is near enough to the first record to share a file with it.
-    pub fn can_hold(&self, revision: Revision) -> bool {
+    pub(crate) fn can_hold(&self, revision: Revision) -> bool {
         self.index.pack(revision).is_some()
     }
 
@@ -215,17 +215,17 @@ impl DataFile {
     }
 
     /// Returns the position in the file of the record at `revision`, if there is one.
-    pub fn ordinal(&self, revision: Revision) -> Option<usize> {
+    pub(crate) fn ordinal(&self, revision: Revision) -> Option<usize> {
         self.index.find(revision).ok()
     }
 
     /// Returns the number of records, live or not.
-    pub fn record_count(&self) -> usize {
+    pub(crate) fn record_count(&self) -> usize {
         self.index.record_count()
     }
 
     /// Returns the versions in entry block `number` that are not in the bitmap `omitted`.
-    pub fn read_versions(&self, number: usize, omitted: &[u8]) -> io::Result<Vec<Version>> {
+    pub(crate) fn read_versions(&self, number: usize, omitted: &[u8]) -> io::Result<Vec<Version>> {
         if let Ok(entries) = self.entries(number, None, omitted) {
             return Ok(entries.into_iter().map(|(_, version)| version).collect());
         }
@@ -245,17 +245,17 @@ impl DataFile {
     }
 
     /// Returns true if the file lacks the current key.
-    pub fn has_old_key(&self) -> bool {
+    pub(crate) fn has_old_key(&self) -> bool {
         self.frames.key.as_ref().map_or(0, |key| key.id()) != self.frames.dir.key_id()
     }
 
     /// Returns true if the file is compressed although that is not allowed.
-    pub fn needs_decompression(&self) -> bool {
+    pub(crate) fn needs_decompression(&self) -> bool {
         self.meta().is_compressed && !self.frames.dir.compresses()
     }
 
     /// Returns the total size of the live records, without compression.
-    pub fn live_record_bytes(&self) -> io::Result<u64> {
+    pub(crate) fn live_record_bytes(&self) -> io::Result<u64> {
         let mut bytes = 0;
         let read =
             self.for_each_entry(&self.dead(), &mut EntryBlocks::new(), |_, version| bytes += u64::from(version.size));
@@ -272,7 +272,7 @@ impl DataFile {
     }
 
     /// Marks the file as damaged because a read failed with `error`, and logs that once.
-    pub fn report_damage(&self, error: &io::Error) {
+    pub(crate) fn report_damage(&self, error: &io::Error) {
         if self.set_damaged() {
             tracing::error!(%error, "a read found a corrupt data file");
         }
@@ -286,12 +286,12 @@ impl DataFile {
     }
 
     /// Records that merging the file with its neighbours would take more space.
-    pub fn mark_unmergeable(&self) {
+    pub(crate) fn mark_unmergeable(&self) {
         self.is_unmergeable.store(true, Ordering::Relaxed);
     }
 
     /// Returns true after [`DataFile::mark_unmergeable`].
-    pub fn is_unmergeable(&self) -> bool {
+    pub(crate) fn is_unmergeable(&self) -> bool {
         self.is_unmergeable.load(Ordering::Relaxed)
     }
 
@@ -307,7 +307,7 @@ impl DataFile {
 
     /// Records whether a manifest on the disk may name the file. If none does, it is deleted after
     /// its last handle is dropped.
-    pub fn set_committed(&self, is_committed: bool) {
+    pub(crate) fn set_committed(&self, is_committed: bool) {
         self.is_committed.store(is_committed, Ordering::Release);
     }
 
@@ -385,7 +385,7 @@ impl DataFile {
 
     /// Returns the records of one block, starting at the first with at least revision `from`, which
     /// must not be after the last. Bypasses the cache. Of a corrupt block, it may return only a prefix.
-    pub fn read_from(&self, from: Revision) -> io::Result<Vec<(Version, Record)>> {
+    pub(crate) fn read_from(&self, from: Revision) -> io::Result<Vec<(Version, Record)>> {
         let ordinal = self.index.find(from).unwrap_or_else(|next| next);
         let read = self.retry(|| self.read_records(self.index.block_of(ordinal)));
         let mut records = read.or_else(|error| self.read_from_peers(ordinal, error))?;
@@ -394,7 +394,7 @@ impl DataFile {
     }
 
     /// Visits every record, live or not, in order.
-    pub fn for_each_record(&self, mut visit: impl FnMut(&Version, &Record) -> io::Result<()>) -> io::Result<()> {
+    pub(crate) fn for_each_record(&self, mut visit: impl FnMut(&Version, &Record) -> io::Result<()>) -> io::Result<()> {
         for number in self.index.blocks_with_records() {
             self.read_records(number)?.iter().try_for_each(|(version, record)| visit(version, record))?;
         }
@@ -416,7 +416,7 @@ impl DataFile {
     }
 
     /// Returns the number, first revision and CRC-32 of each entry block.
-    pub fn entry_blocks(&self) -> impl Iterator<Item = (usize, Revision, u32)> {
+    pub(crate) fn entry_blocks(&self) -> impl Iterator<Item = (usize, Revision, u32)> {
         let index = &self.index;
         (index.record_blocks..index.block_count())
             .map(|number| (number, index.revision(index.ordinals(number).start), index.crc(number)))
@@ -425,7 +425,7 @@ impl DataFile {
     /// Visits the key and version of each record that is not in the bitmap `dead`, in order. Takes
     /// each entry block from `copies` if it is there, and otherwise from the file. Returns the
     /// number of blocks that `copies` lacked.
-    pub fn for_each_entry(
+    pub(crate) fn for_each_entry(
         &self,
         dead: &[u8],
         copies: &mut EntryBlocks,

@@ -32,7 +32,7 @@ impl<'a> Cell<'a> {
     }
 
     /// Copies the record to the heap. Returns `None` if it is malformed.
-    pub fn decode(&self, dictionary: Option<&Dictionary>) -> Option<(Version, Record)> {
+    pub(crate) fn decode(&self, dictionary: Option<&Dictionary>) -> Option<(Version, Record)> {
         let parse = |record: &[u8]| Item { revision: self.revision, is_tombstone: self.is_tombstone, record }.parse();
         if self.is_compressed {
             parse(&compression::decompress(self.content, dictionary)?)
@@ -50,11 +50,11 @@ pub(super) struct BlockBuilder {
 }
 
 impl BlockBuilder {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.cells.is_empty()
     }
 
-    pub fn push(&mut self, cell: &Cell<'_>) {
+    pub(crate) fn push(&mut self, cell: &Cell<'_>) {
         if !self.is_empty() {
             let start = u16::try_from(self.cells.len()).expect("only the last cell of a block is large");
             self.starts.extend_from_slice(&start.to_le_bytes());
@@ -66,7 +66,7 @@ impl BlockBuilder {
     }
 
     /// Returns the block, and starts the next.
-    pub fn take(&mut self) -> Vec<u8> {
+    pub(crate) fn take(&mut self) -> Vec<u8> {
         let mut block = vec![CELLS];
         encode_varint((self.starts.len() / START_BYTES) as u64, &mut block);
         block.append(&mut self.starts);
@@ -88,7 +88,7 @@ pub(super) enum RecordBlock {
 
 impl RecordBlock {
     /// Returns `None` if `block` is malformed or holds no records.
-    pub fn parse(block: &Bytes) -> Option<Self> {
+    pub(crate) fn parse(block: &Bytes) -> Option<Self> {
         match block.split_first()? {
             (&CELLS, _) => Some(Self::Cells(block.slice(1..))),
             (&ITEMS, _) => Some(Self::Items { items: block.slice(1..), was_compressed: false }),
@@ -99,13 +99,13 @@ impl RecordBlock {
         }
     }
 
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         let (Self::Cells(bytes) | Self::Items { items: bytes, .. }) = self;
         bytes.len()
     }
 
     /// Returns the cell at position `pos`, or `None` if it is missing or malformed.
-    pub fn cell(&self, pos: usize) -> Option<Cell<'_>> {
+    pub(crate) fn cell(&self, pos: usize) -> Option<Cell<'_>> {
         match self {
             Self::Cells(bytes) => {
                 let (starts, cells) = split_cells(bytes)?;
@@ -118,7 +118,7 @@ impl RecordBlock {
     }
 
     /// Returns all cells, or `None` if one is malformed.
-    pub fn cells(&self) -> Option<Vec<Cell<'_>>> {
+    pub(crate) fn cells(&self) -> Option<Vec<Cell<'_>>> {
         match self {
             Self::Cells(bytes) => (0..=split_cells(bytes)?.0.len()).map(|pos| self.cell(pos)).collect(),
             Self::Items { items, .. } => Some(Item::iter(items).map(Cell::of_item).collect()),
@@ -126,7 +126,7 @@ impl RecordBlock {
     }
 
     /// Encodes some of this block's `cells` as a block of the same kind.
-    pub fn encode_subset(&self, cells: &[Cell<'_>]) -> io::Result<Vec<u8>> {
+    pub(crate) fn encode_subset(&self, cells: &[Cell<'_>]) -> io::Result<Vec<u8>> {
         let Self::Items { was_compressed, .. } = self else {
             let mut builder = BlockBuilder::default();
             cells.iter().for_each(|cell| builder.push(cell));

@@ -89,7 +89,7 @@ impl DataFile {
     ///
     /// # Errors
     /// Fails on an I/O error, or with [`Unfetched`] if the repair is postponed.
-    pub fn copy_repaired(&self, writer: &mut Writer) -> io::Result<()> {
+    pub(crate) fn copy_repaired(&self, writer: &mut Writer) -> io::Result<()> {
         let dead = self.dead();
         let blocks = || self.live_blocks(&dead).map(|number| (number, self.live_revisions(number, &dead)));
         // A repair that is postponed for hours must not write the intact part at every attempt.

@@ -27,7 +27,7 @@ const CELL_OVERHEAD_BYTES: usize = 4;
 const RECORD_OVERHEAD_BYTES: usize = 48;
 
 /// Estimates the space that `record` takes in a file of `dir`, after a record with `previous_key`.
-pub fn estimate_stored_bytes(dir: &DataFiles, record: &Record, previous_key: &[u8]) -> u64 {
+pub(crate) fn estimate_stored_bytes(dir: &DataFiles, record: &Record, previous_key: &[u8]) -> u64 {
     let shared = previous_key.iter().zip(record.key()).take_while(|(a, b)| a == b).count();
     let is_compressed = dir.compresses() && record.size() >= RECORD_BYTES_MIN.get();
     let compressed = is_compressed.then(|| zstd::bulk::compress(record.as_bytes(), LEVEL).ok()).flatten();
@@ -35,7 +35,7 @@ pub fn estimate_stored_bytes(dir: &DataFiles, record: &Record, previous_key: &[u
 }
 
 /// Returns an upper bound on the space for the tombstones of `keys` keys with `key_bytes` in total.
-pub fn tombstone_bytes_max(keys: u64, key_bytes: u64) -> u64 {
+pub(crate) fn tombstone_bytes_max(keys: u64, key_bytes: u64) -> u64 {
     2 * key_bytes + keys * RECORD_OVERHEAD_BYTES as u64
 }
 
@@ -86,19 +86,14 @@ impl Writer {
 
     /// Makes the writer fail with [`io::ErrorKind::StorageFull`] once its files exceed `bytes_max`.
     #[must_use]
-    pub fn limited_to(self, bytes_max: u64) -> Self {
+    pub(crate) fn limited_to(self, bytes_max: u64) -> Self {
         Self { bytes_max, ..self }
     }
 
     /// Makes the writer compress even if its directory does not, for records that were compressed.
     #[must_use]
-    pub fn keeping_compression(self) -> Self {
+    pub(crate) fn keeping_compression(self) -> Self {
         Self { keeps_compression: true, ..self }
-    }
-
-    /// Returns the size of the records that the writer holds back.
-    pub fn pending_bytes(&self) -> usize {
-        self.pending.bytes
     }
 
     fn compresses(&self) -> bool {

@@ -28,9 +28,9 @@ use kelson_base::proto::keys::WrappedKey;
 use parking_lot::RwLock;
 
 /// Length of an AES-256 key.
-pub const KEY_BYTES: usize = 32;
+pub(crate) const KEY_BYTES: usize = 32;
 /// Number of bytes that encryption adds to a plaintext.
-pub const OVERHEAD_BYTES: usize = SALT_BYTES + COUNTER_BYTES + TAG_BYTES;
+pub(crate) const OVERHEAD_BYTES: usize = SALT_BYTES + COUNTER_BYTES + TAG_BYTES;
 
 const SALT_BYTES: usize = 16;
 const COUNTER_BYTES: usize = 8;
@@ -69,7 +69,7 @@ impl DataKey {
     }
 
     /// Returns the key ID, which is never 0.
-    pub fn id(&self) -> u64 {
+    pub(crate) fn id(&self) -> u64 {
         self.wrapped.id
     }
 
@@ -79,7 +79,7 @@ impl DataKey {
     }
 
     /// Encrypts `plaintext`. Decryption requires the same associated data `aad`.
-    pub fn encrypt(&self, aad: &[u8], plaintext: &[u8]) -> Vec<u8> {
+    pub(crate) fn encrypt(&self, aad: &[u8], plaintext: &[u8]) -> Vec<u8> {
         const HEADER_BYTES: usize = SALT_BYTES + COUNTER_BYTES;
         let counter = self.counter.fetch_add(1, Ordering::Relaxed);
         let mut out = Vec::with_capacity(plaintext.len() + OVERHEAD_BYTES);
@@ -92,7 +92,7 @@ impl DataKey {
     }
 
     /// Returns the plaintext, or `None` if the key or `aad` is wrong or the message was modified.
-    pub fn decrypt(&self, aad: &[u8], encrypted: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn decrypt(&self, aad: &[u8], encrypted: &[u8]) -> Option<Vec<u8>> {
         let (salt, rest) = encrypted.split_first_chunk::<SALT_BYTES>()?;
         let (counter, rest) = rest.split_first_chunk::<COUNTER_BYTES>()?;
         let mut plaintext = rest.to_vec();

@@ -76,12 +76,12 @@ pub enum Error {
 
 impl Error {
     /// Returns true if the key is missing or wrong, so retrying cannot help.
-    pub fn is_key_unavailable(&self) -> bool {
+    pub(crate) fn is_key_unavailable(&self) -> bool {
         matches!(self, Self::Missing { .. } | Self::Wrong { .. })
     }
 
     /// Returns true if the error came from a KMS and may be transient.
-    pub fn is_kms_error(&self) -> bool {
+    pub(crate) fn is_kms_error(&self) -> bool {
         matches!(self, Self::Kms { .. } | Self::Changing { .. })
     }
 }

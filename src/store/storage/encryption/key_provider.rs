@@ -44,7 +44,7 @@ enum KeyProvider {
 }
 
 /// Returns the error for encountering `wrapped` when no provider is configured.
-pub fn missing_key_error(wrapped: &WrappedKey) -> Error {
+pub(crate) fn missing_key_error(wrapped: &WrappedKey) -> Error {
     KeyProviders(Vec::new()).unwrap(wrapped).expect_err("unwrapping fails without a provider")
 }
 

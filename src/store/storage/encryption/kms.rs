@@ -26,19 +26,19 @@ const VERSIONS: [&str; 2] = ["v2", "v2beta1"];
 const WRAPPED_BYTES_MAX: usize = 34 << 10;
 
 /// A KMS plugin on a Unix socket.
-pub struct Kms {
+pub(crate) struct Kms {
     address: String,
     path: PathBuf,
 }
 
 impl Kms {
     /// Creates a client without connecting.
-    pub fn new(address: &str, path: &Path) -> Self {
+    pub(crate) fn new(address: &str, path: &Path) -> Self {
         Self { address: address.to_owned(), path: path.to_owned() }
     }
 
     /// Returns the address as configured.
-    pub fn address(&self) -> &str {
+    pub(crate) fn address(&self) -> &str {
         &self.address
     }
 
@@ -46,7 +46,7 @@ impl Kms {
     ///
     /// # Errors
     /// Returns [`Error::Kms`] if the call fails or the plugin is unhealthy.
-    pub fn key_id(&self) -> Result<String, Error> {
+    pub(crate) fn key_id(&self) -> Result<String, Error> {
         let status = self.call_blocking(async |mut client| client.status(StatusRequest {}).await)?;
         if !VERSIONS.contains(&&*status.version) {
             return Err(self.error(format!("has API version {:?}; expected v2 or v2beta1", status.version)));
@@ -63,7 +63,7 @@ impl Kms {
     ///
     /// # Errors
     /// Returns [`Error::Kms`] if a call fails or its response is invalid.
-    pub fn wrap(&self, data_key: &[u8; KEY_BYTES]) -> Result<WrappedKey, Error> {
+    pub(crate) fn wrap(&self, data_key: &[u8; KEY_BYTES]) -> Result<WrappedKey, Error> {
         let request = EncryptRequest { plaintext: data_key.to_vec().into(), uid: uid() };
         let response = self.call_blocking(async |mut client| client.encrypt(request).await)?;
         let (wrapped_by, wrapped, annotations) = (response.key_id, response.ciphertext, response.annotations);
@@ -89,7 +89,7 @@ impl Kms {
     ///
     /// # Errors
     /// Returns [`Error::Kms`], including the ID of the required KMS key.
-    pub fn unwrap(&self, wrapped: &WrappedKey) -> Result<Vec<u8>, Error> {
+    pub(crate) fn unwrap(&self, wrapped: &WrappedKey) -> Result<Vec<u8>, Error> {
         self.decrypt(wrapped, "the data is encrypted with its key")
     }
 

@@ -9,7 +9,7 @@
 //! Key rotation works like enabling or disabling encryption: all data is rewritten through the
 //! normal write paths, and then the old data keys are dropped. See `maintenance::key_rotation`.
 
-pub mod data_key;
+pub(crate) mod data_key;
 mod error;
 pub mod key_provider;
 mod kms;
@@ -26,9 +26,9 @@ use kelson_base::config::Encryption;
 use kelson_base::proto::keys::{Keeper, WrappedKey, WrappedKeys};
 use key_provider::KeyProviders;
 
-pub use data_key::{DataKey, OVERHEAD_BYTES};
+pub(crate) use data_key::{DataKey, OVERHEAD_BYTES};
 pub use error::Error;
-pub use key_provider::missing_key_error;
+pub(crate) use key_provider::missing_key_error;
 
 const MAGIC: &[u8; 8] = b"kelsonky";
 
@@ -132,7 +132,7 @@ impl Cipher {
     ///
     /// # Errors
     /// Returns [`Error::Missing`] or another provider error.
-    pub fn unwrap_key(&self, wrapped: &WrappedKey) -> Result<Arc<DataKey>, Error> {
+    pub(crate) fn unwrap_key(&self, wrapped: &WrappedKey) -> Result<Arc<DataKey>, Error> {
         let known = |keys: &Keys| keys.all.iter().chain(&keys.foreign).find(|key| key.wrapped() == wrapped).cloned();
         if let Some(key) = known(&self.0.keys.read()) {
             return Ok(key);
@@ -171,7 +171,7 @@ impl Cipher {
     ///
     /// # Errors
     /// See [`Cipher::open`].
-    pub fn check_offline(encryption: &Encryption, list: Option<&[u8]>) -> Result<(), Error> {
+    pub(crate) fn check_offline(encryption: &Encryption, list: Option<&[u8]>) -> Result<(), Error> {
         let providers = KeyProviders::load(encryption)?;
         let wrapped = list.map_or(Some(Vec::new()), decode).ok_or(Error::Damaged)?;
         wrapped.iter().try_for_each(|key| providers.check_offline(key))
@@ -267,7 +267,7 @@ fn encode(keys: &[Arc<DataKey>]) -> Vec<u8> {
 }
 
 /// Returns true if `bytes` is an intact encoded key list.
-pub fn is_valid_key_list(bytes: &[u8]) -> bool {
+pub(crate) fn is_valid_key_list(bytes: &[u8]) -> bool {
     decode(bytes).is_some()
 }
 
@@ -286,7 +286,7 @@ pub fn random_bytes<const N: usize>() -> [u8; N] {
 
 /// Creates a test cipher from the key file content `lines`, persisting its key list in `list`.
 #[cfg(test)]
-pub fn for_test(lines: &str, list: &Arc<parking_lot::Mutex<Vec<u8>>>) -> Cipher {
+pub(crate) fn for_test(lines: &str, list: &Arc<parking_lot::Mutex<Vec<u8>>>) -> Cipher {
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let path = dir.path().join("keys");
     std::fs::write(&path, lines).expect("write the key file");
@@ -305,7 +305,7 @@ pub fn for_test(lines: &str, list: &Arc<parking_lot::Mutex<Vec<u8>>>) -> Cipher 
 #[cfg(test)]
 impl Cipher {
     /// Switches to a new data key, as if the KEK had been rotated.
-    pub fn force_rotation(&self) {
+    pub(crate) fn force_rotation(&self) {
         let wrapped = WrappedKey { id: u64::from_ne_bytes(random_bytes()).max(1), ..WrappedKey::default() };
         let key = Arc::new(DataKey::new(&random_bytes(), wrapped));
         let mut keys = self.0.keys.write();

@@ -31,7 +31,7 @@ const SECTOR_BYTES: u64 = 512;
 
 /// A read-only bbolt file.
 #[derive(Debug)]
-pub struct BoltFile {
+pub(crate) struct BoltFile {
     file: Arc<dyn File>,
     path: PathBuf,
     meta: Meta,
@@ -44,13 +44,13 @@ impl BoltFile {
     ///
     /// # Errors
     /// Fails if the file is unreadable, truncated or not a bbolt database.
-    pub fn open(disk: &dyn Disk, path: &Path) -> Result<Self, Error> {
+    pub(crate) fn open(disk: &dyn Disk, path: &Path) -> Result<Self, Error> {
         let file = disk.open(path, OpenMode::Read).and_then(compressed::reader).map_err(io_error("open", path))?;
         Self::from_file(file, path)
     }
 
     /// Like [`BoltFile::open`], for an open file. `path` is for errors.
-    pub fn from_file(file: Arc<dyn File>, path: &Path) -> Result<Self, Error> {
+    fn from_file(file: Arc<dyn File>, path: &Path) -> Result<Self, Error> {
         let bytes = file.len().map_err(io_error("stat", path))?;
         let has_hash = bytes % SECTOR_BYTES == HASH_BYTES as u64;
         let image_bytes = if has_hash { bytes - HASH_BYTES as u64 } else { bytes };
@@ -79,17 +79,17 @@ impl BoltFile {
     }
 
     /// Returns true if the file's length indicates a trailing hash.
-    pub fn has_hash(&self) -> bool {
+    pub(crate) fn has_hash(&self) -> bool {
         self.has_hash
     }
 
     /// Returns the size of the file, without a complete trailing hash.
-    pub fn image_bytes(&self) -> u64 {
+    pub(crate) fn image_bytes(&self) -> u64 {
         self.image_bytes
     }
 
     /// Returns the size of the image up to its high-water mark.
-    pub fn used_bytes(&self) -> u64 {
+    pub(crate) fn used_bytes(&self) -> u64 {
         self.meta.pages * u64::from(self.meta.page_bytes)
     }
 
@@ -97,7 +97,7 @@ impl BoltFile {
     ///
     /// # Errors
     /// Fails if the file is unreadable, or the hash is missing or does not match.
-    pub fn verify_hash(&self) -> Result<[u8; HASH_BYTES], Error> {
+    pub(crate) fn verify_hash(&self) -> Result<[u8; HASH_BYTES], Error> {
         let [stored, computed] = self.hashes()?;
         if computed != stored { Err(self.corrupt("the SHA-256 does not match")) } else { Ok(computed) }
     }
@@ -106,7 +106,7 @@ impl BoltFile {
     ///
     /// # Errors
     /// Fails if the file is unreadable or has no hash.
-    pub fn hashes(&self) -> Result<[[u8; HASH_BYTES]; 2], Error> {
+    pub(crate) fn hashes(&self) -> Result<[[u8; HASH_BYTES]; 2], Error> {
         if !self.has_hash {
             return Err(self.corrupt("there is no hash at the end of the file"));
         }
@@ -121,7 +121,7 @@ impl BoltFile {
     ///
     /// # Errors
     /// Fails on I/O errors or corruption.
-    pub fn buckets(&self) -> Result<Vec<Vec<u8>>, Error> {
+    pub(crate) fn buckets(&self) -> Result<Vec<Vec<u8>>, Error> {
         let mut names = Vec::new();
         let mut cursor = self.root()?;
         while cursor.step()? {
@@ -134,7 +134,7 @@ impl BoltFile {
     ///
     /// # Errors
     /// Fails on I/O errors or corruption.
-    pub fn bucket(&self, name: &[u8]) -> Result<Option<Cursor<'_>>, Error> {
+    pub(crate) fn bucket(&self, name: &[u8]) -> Result<Option<Cursor<'_>>, Error> {
         let mut root = self.root()?;
         while root.step()? {
             let (key, header) = root.current();
@@ -327,7 +327,7 @@ impl<'a> Cursor<'a> {
     ///
     /// # Errors
     /// Fails on I/O errors or corruption.
-    pub fn last_key(mut self) -> Result<Option<Vec<u8>>, Error> {
+    pub(crate) fn last_key(mut self) -> Result<Option<Vec<u8>>, Error> {
         loop {
             let depth = self.path.len();
             let Some((node, next)) = self.path.last_mut() else { return Ok(None) };

@@ -35,7 +35,7 @@ const LEAF_PAGES_MAX: usize = 16;
 const LEAF_SLACK_DIVISOR: usize = 32;
 
 /// Writes a bbolt image to a file or stream, or only measures it.
-pub struct BoltWriter {
+pub(crate) struct BoltWriter {
     /// `None` during a measuring pass.
     out: Option<BufWriter<Output>>,
     /// Used in error messages.
@@ -279,7 +279,7 @@ impl BoltWriter {
     ///
     /// # Errors
     /// Fails if a write fails.
-    pub fn new(file: Arc<dyn File>, path: &Path) -> Result<Self, Error> {
+    pub(crate) fn new(file: Arc<dyn File>, path: &Path) -> Result<Self, Error> {
         let placeholder = [0; FIRST_PAGE as usize * PAGE_BYTES];
         Self::with_output(Output::File(Stream::new(file, 0, 0), None), path, &placeholder)
     }
@@ -289,7 +289,12 @@ impl BoltWriter {
     ///
     /// # Errors
     /// Fails if a write fails.
-    pub fn measured(file: Arc<dyn File>, path: &Path, layout: &Layout, hash_in_parallel: bool) -> Result<Self, Error> {
+    pub(crate) fn measured(
+        file: Arc<dyn File>,
+        path: &Path,
+        layout: &Layout,
+        hash_in_parallel: bool,
+    ) -> Result<Self, Error> {
         let out = match hash_in_parallel.then(|| ParallelWriter::new(file.clone())).flatten() {
             Some(writer) => Output::Parallel(writer),
             None => Output::File(Stream::background_writer(file), Some(Box::new(Context::new(&SHA256)))),
@@ -306,7 +311,7 @@ impl BoltWriter {
 
     /// Creates a dry-run writer, whose [`BoltWriter::finish_image`] returns the layout of the
     /// entries.
-    pub fn measuring(path: &Path) -> Self {
+    pub(crate) fn measuring(path: &Path) -> Self {
         let path = path.to_owned();
         Self { out: None, path, next_page: FIRST_PAGE, buckets: Vec::new(), open: None, measured: None }
     }
@@ -316,12 +321,12 @@ impl BoltWriter {
     ///
     /// # Errors
     /// Fails if a write fails.
-    pub fn streaming(stream: Box<dyn Write + Send>, path: &Path, layout: &Layout) -> Result<Self, Error> {
+    pub(crate) fn streaming(stream: Box<dyn Write + Send>, path: &Path, layout: &Layout) -> Result<Self, Error> {
         Self::with_output(Output::Stream(stream), path, &layout.encode())
     }
 
     /// Returns true if a bucket with this name has been started.
-    pub fn has_bucket(&self, name: &[u8]) -> bool {
+    pub(crate) fn has_bucket(&self, name: &[u8]) -> bool {
         self.buckets.iter().any(|(bucket, _)| bucket == name)
             || self.open.as_ref().is_some_and(|open| open.name == name)
     }
@@ -333,7 +338,7 @@ impl BoltWriter {
     ///
     /// # Panics
     /// Panics if a bucket with this name already exists.
-    pub fn start_bucket(&mut self, name: &[u8]) -> Result<(), Error> {
+    pub(crate) fn start_bucket(&mut self, name: &[u8]) -> Result<(), Error> {
         assert!(!self.has_bucket(name), "bucket {} was started twice", name.escape_ascii());
         self.finish_bucket()?;
         self.open = Some(OpenBucket { name: name.to_owned(), ..OpenBucket::default() });
@@ -347,7 +352,7 @@ impl BoltWriter {
     ///
     /// # Panics
     /// Panics if no bucket is open, or `key` is not greater than the previous key.
-    pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
+    pub(crate) fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
         let open = self.open.as_mut().expect("a bucket was started");
         // The names of users and roles are keys, and those of a restored snapshot have any length.
         if key.is_empty() || key.len() > KEY_BYTES_MAX || value.len() > VALUE_BYTES_MAX {
@@ -377,7 +382,7 @@ impl BoltWriter {
     ///
     /// # Errors
     /// Fails if a write fails.
-    pub fn finish_image(&mut self) -> Result<Layout, Error> {
+    pub(crate) fn finish_image(&mut self) -> Result<Layout, Error> {
         self.finish_bucket()?;
         self.buckets.sort();
         let mut node = Node::default();
@@ -400,7 +405,7 @@ impl BoltWriter {
     ///
     /// # Panics
     /// Panics on a measuring or streaming writer.
-    pub fn finish(mut self) -> Result<(u64, [u8; HASH_BYTES]), Error> {
+    pub(crate) fn finish(mut self) -> Result<(u64, [u8; HASH_BYTES]), Error> {
         let layout = self.finish_image()?;
         let (bytes, path) = (layout.bytes(), self.path);
         if self.measured.is_some_and(|measured| measured != layout) {
@@ -490,12 +495,12 @@ impl BoltWriter {
 }
 
 /// Finalizes a SHA-256 context.
-pub fn finish_hash(context: Context) -> [u8; HASH_BYTES] {
+pub(crate) fn finish_hash(context: Context) -> [u8; HASH_BYTES] {
     context.finish().as_ref().try_into().expect("a SHA-256 has 32 bytes")
 }
 
 /// Returns the SHA-256 of the rest of a stream.
-pub fn sha256(reader: &mut impl Read) -> std::io::Result<[u8; HASH_BYTES]> {
+pub(crate) fn sha256(reader: &mut impl Read) -> std::io::Result<[u8; HASH_BYTES]> {
     let mut hash = Context::new(&SHA256);
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {

@@ -19,23 +19,23 @@
 //! `flags=1`. If its `root` is 0, its only leaf follows inline.
 
 /// Size of a page header.
-pub const PAGE_HEADER_BYTES: usize = 16;
+pub(crate) const PAGE_HEADER_BYTES: usize = 16;
 /// Size of a leaf or branch element.
-pub const ELEMENT_BYTES: usize = 16;
+pub(crate) const ELEMENT_BYTES: usize = 16;
 /// Page flag: elements point to pages.
-pub const BRANCH: u16 = 1;
+pub(crate) const BRANCH: u16 = 1;
 /// Page flag: elements hold values.
-pub const LEAF: u16 = 2;
+pub(crate) const LEAF: u16 = 2;
 /// Page flag: a meta page.
-pub const META: u16 = 4;
+pub(crate) const META: u16 = 4;
 /// Element flag: the value is a bucket.
-pub const BUCKET: u32 = 1;
+pub(crate) const BUCKET: u32 = 1;
 /// Size of a bucket's value, excluding any inline leaf.
-pub const BUCKET_HEADER_BYTES: usize = 16;
+pub(crate) const BUCKET_HEADER_BYTES: usize = 16;
 /// Size of a meta page's body.
-pub const META_BYTES: usize = 64;
+pub(crate) const META_BYTES: usize = 64;
 /// Size of the SHA-256 that etcd appends to the image.
-pub const HASH_BYTES: usize = 32;
+pub(crate) const HASH_BYTES: usize = 32;
 
 const MAGIC: u32 = 0xed0c_daed;
 const VERSION: u32 = 2;
@@ -43,7 +43,7 @@ const NO_FREELIST: u64 = u64::MAX;
 
 /// A decoded meta page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Meta {
+pub(crate) struct Meta {
     /// The page size.
     pub page_bytes: u32,
     /// Root page of the root bucket, which holds the other buckets.
@@ -56,7 +56,7 @@ pub struct Meta {
 
 impl Meta {
     /// Encodes the body of a meta page.
-    pub fn encode(&self) -> [u8; META_BYTES] {
+    pub(crate) fn encode(&self) -> [u8; META_BYTES] {
         let mut bytes = [0; META_BYTES];
         bytes[0..4].copy_from_slice(&MAGIC.to_le_bytes());
         bytes[4..8].copy_from_slice(&VERSION.to_le_bytes());
@@ -71,7 +71,7 @@ impl Meta {
     }
 
     /// Decodes the body of a meta page. Returns `None` if the magic, version or checksum is wrong.
-    pub fn decode(bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let is_valid =
             u32_at(bytes, 0)? == MAGIC && u32_at(bytes, 4)? == VERSION && u64_at(bytes, 56)? == fnv1a(bytes.get(..56)?);
         let meta = Self {
@@ -85,17 +85,17 @@ impl Meta {
 }
 
 /// Reads a little-endian `u16` at `offset`, or returns `None` if out of bounds.
-pub fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
+pub(crate) fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
     Some(u16::from_le_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
 /// Reads a little-endian `u32` at `offset`, or returns `None` if out of bounds.
-pub fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
+pub(crate) fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
     Some(u32::from_le_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
 /// Reads a little-endian `u64` at `offset`, or returns `None` if out of bounds.
-pub fn u64_at(bytes: &[u8], offset: usize) -> Option<u64> {
+pub(crate) fn u64_at(bytes: &[u8], offset: usize) -> Option<u64> {
     Some(u64::from_le_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 

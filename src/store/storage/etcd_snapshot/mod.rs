@@ -38,11 +38,13 @@ use crate::storage::revision_key::RevisionKey;
 pub use self::bolt_reader::{Cursor, Entry};
 pub use self::bolt_writer::Layout;
 pub use self::check::verify_stream;
-pub use self::hash_kv::{HashError, HashKv};
-pub use self::live_keys::{LiveKeySummary, LiveKeys};
+pub use self::hash_kv::HashKv;
+pub(crate) use self::live_keys::LiveKeySummary;
+pub use self::live_keys::LiveKeys;
 pub use self::reader::{Records, SnapshotReader};
 pub use self::rewrite::rewrite;
-pub use self::writer::{FileSummary, SnapshotWriter, WriteOptions};
+pub(crate) use self::writer::WriteOptions;
+pub use self::writer::{FileSummary, SnapshotWriter};
 
 mod bolt_reader;
 mod bolt_writer;
@@ -86,17 +88,6 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns true if the file itself is bad: missing, corrupt or unreadable (`EIO`).
-    pub fn is_corruption(&self) -> bool {
-        match self {
-            Self::Corrupt { .. } => true,
-            Self::Io { source, .. } => {
-                source.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
-                    || [std::io::ErrorKind::InvalidData, std::io::ErrorKind::NotFound].contains(&source.kind())
-            }
-        }
-    }
-
     /// Builds an [`Error::Corrupt`]. Also used by the readers of etcd's other files.
     pub(super) fn corrupt(path: &Path, reason: impl Into<String>) -> Self {
         Self::Corrupt { path: path.to_owned(), reason: reason.into() }
@@ -114,7 +105,7 @@ impl From<Error> for std::io::Error {
 }
 
 /// Returns a `map_err` closure that adds the operation and path to an I/O error.
-pub fn io_error<'a>(operation: &'static str, path: &'a Path) -> impl Fn(std::io::Error) -> Error + 'a {
+pub(crate) fn io_error<'a>(operation: &'static str, path: &'a Path) -> impl Fn(std::io::Error) -> Error + 'a {
     move |source| Error::Io { what: operation, path: path.to_owned(), source }
 }
 
@@ -147,7 +138,7 @@ pub enum Bucket {
 
 impl Bucket {
     /// All buckets, in name order.
-    pub const ALL: [Self; 11] = [
+    pub(crate) const ALL: [Self; 11] = [
         Self::Alarm,
         Self::Auth,
         Self::AuthRoles,

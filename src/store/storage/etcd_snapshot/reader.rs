@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use kelson_base::proto::leasepb::Lease;
 use kelson_base::proto::{Record, authpb, etcdserverpb as pb};
@@ -10,7 +9,7 @@ use prost::Message;
 
 use super::bolt_reader::BoltFile;
 use super::{Auth, Bucket, Cursor, Error, HASH_BYTES, Member, Meta, STORAGE_VERSION_KEY};
-use crate::storage::fs::{Disk, File, RealDisk};
+use crate::storage::fs::{Disk, RealDisk};
 use crate::storage::revision_key::RevisionKey;
 
 /// Reads a kelson or etcd snapshot, or a bare bbolt database without the hash. Pages are read on
@@ -37,14 +36,6 @@ impl SnapshotReader {
     /// See [`SnapshotReader::open`].
     pub fn open_on(disk: &dyn Disk, path: &Path) -> Result<Self, Error> {
         Ok(Self { bolt: BoltFile::open(disk, path)?, path: path.to_owned() })
-    }
-
-    /// Like [`SnapshotReader::open`], for an open file. `path` is for errors.
-    ///
-    /// # Errors
-    /// See [`SnapshotReader::open`].
-    pub fn from_file(file: Arc<dyn File>, path: &Path) -> Result<Self, Error> {
-        Ok(Self { bolt: BoltFile::from_file(file, path)?, path: path.to_owned() })
     }
 
     /// Reads the entire file, verifies its hash and returns the hash.
@@ -268,7 +259,7 @@ impl SnapshotReader {
     }
 
     /// Builds an [`Error::Corrupt`] for this file.
-    pub fn corrupt(&self, reason: impl Into<String>) -> Error {
+    pub(crate) fn corrupt(&self, reason: impl Into<String>) -> Error {
         Error::corrupt(&self.path, reason)
     }
 }

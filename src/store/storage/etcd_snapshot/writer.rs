@@ -38,9 +38,9 @@ pub struct FileSummary {
 
 /// Options for [`SnapshotWriter::create_measured_on`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct WriteOptions {
+pub(crate) struct WriteOptions {
     /// Hashes in parallel with writing. Intended for a process that has no other work.
-    pub hash_in_parallel: bool,
+    pub(crate) hash_in_parallel: bool,
 }
 
 /// Writes a snapshot one bucket at a time. Buckets may come in any order, but keys within a bucket
@@ -75,7 +75,7 @@ impl SnapshotWriter {
     ///
     /// # Errors
     /// Fails if the file cannot be created.
-    pub fn create_on(disk: Arc<dyn Disk>, path: &Path) -> Result<Self, Error> {
+    pub(crate) fn create_on(disk: Arc<dyn Disk>, path: &Path) -> Result<Self, Error> {
         Self::create_with(disk, path, false, BoltWriter::new)
     }
 
@@ -84,7 +84,7 @@ impl SnapshotWriter {
     ///
     /// # Errors
     /// Fails if the file cannot be created.
-    pub fn create_measured_on(
+    pub(crate) fn create_measured_on(
         disk: Arc<dyn Disk>,
         path: &Path,
         layout: &Layout,
@@ -112,7 +112,7 @@ impl SnapshotWriter {
 
     /// Creates a dry-run writer. [`SnapshotWriter::finish_stream`] then returns the layout that
     /// [`SnapshotWriter::streaming`] needs for the same content.
-    pub fn measuring() -> Self {
+    pub(crate) fn measuring() -> Self {
         Self { bolt: Some(BoltWriter::measuring(Path::new(STREAM))), destination: None }
     }
 
@@ -121,7 +121,7 @@ impl SnapshotWriter {
     ///
     /// # Errors
     /// Fails if the stream cannot be written.
-    pub fn streaming(stream: Box<dyn Write + Send>, layout: &Layout) -> Result<Self, Error> {
+    pub(crate) fn streaming(stream: Box<dyn Write + Send>, layout: &Layout) -> Result<Self, Error> {
         Ok(Self { bolt: Some(BoltWriter::streaming(stream, Path::new(STREAM), layout)?), destination: None })
     }
 
@@ -206,7 +206,7 @@ impl SnapshotWriter {
     ///
     /// # Errors
     /// Fails if a write fails.
-    pub fn write_alarms(&mut self, alarms: &[pb::AlarmMember]) -> Result<(), Error> {
+    pub(crate) fn write_alarms(&mut self, alarms: &[pb::AlarmMember]) -> Result<(), Error> {
         self.write_sorted(Bucket::Alarm, alarms.iter().map(|alarm| (alarm.encode_to_vec(), Vec::new())).collect())
     }
 
@@ -223,7 +223,7 @@ impl SnapshotWriter {
     ///
     /// # Errors
     /// Fails if a write fails.
-    pub fn write_auth(&mut self, auth: &Auth) -> Result<(), Error> {
+    pub(crate) fn write_auth(&mut self, auth: &Auth) -> Result<(), Error> {
         self.start_bucket(Bucket::Auth)?;
         self.put(b"authEnabled", &[u8::from(auth.enabled)])?;
         self.put(b"authRevision", &auth.revision.to_be_bytes())?;
@@ -253,7 +253,7 @@ impl SnapshotWriter {
     ///
     /// # Errors
     /// Fails if a write fails.
-    pub fn finish_stream(mut self) -> Result<Layout, Error> {
+    pub(crate) fn finish_stream(mut self) -> Result<Layout, Error> {
         self.complete()?.finish_image()
     }
 

@@ -5,19 +5,19 @@ use bytes::Bytes;
 use prost::Message;
 
 /// Record kind: the data is a [`Metadata`].
-pub const METADATA: i64 = 1;
+pub(crate) const METADATA: i64 = 1;
 /// Record kind: the data is an [`Entry`].
-pub const ENTRY: i64 = 2;
+pub(crate) const ENTRY: i64 = 2;
 /// Record kind: the data is a [`HardState`].
-pub const STATE: i64 = 3;
+pub(crate) const STATE: i64 = 3;
 /// Record kind: carries the previous segment's final CRC.
-pub const CRC: i64 = 4;
+pub(crate) const CRC: i64 = 4;
 /// Record kind: the data is a [`Snapshot`].
-pub const SNAPSHOT: i64 = 5;
+pub(crate) const SNAPSHOT: i64 = 5;
 
 /// `walpb.Record`: the payload of a frame.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Record {
+pub(crate) struct Record {
     #[prost(int64, optional, tag = "1")]
     pub kind: Option<i64>,
     /// Running CRC-32C of the data of all records so far. In a [`CRC`] record, the final value of
@@ -30,7 +30,7 @@ pub struct Record {
 
 /// `etcdserverpb.Metadata`: identifies the owner of a WAL.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub struct Metadata {
+pub(crate) struct Metadata {
     /// The member ID.
     #[prost(uint64, optional, tag = "1")]
     pub member_id: Option<u64>,

@@ -43,7 +43,7 @@ mod v2_keys;
 /// File name of the first segment of a new WAL.
 pub const FIRST_FILE: &str = "0000000000000000-0000000000000000.wal";
 /// File name of the guard. etcd takes it for the last WAL segment and fails to read it.
-pub const GUARD_FILE: &str = "ffffffffffffffff-ffffffffffffffff.wal";
+pub(crate) const GUARD_FILE: &str = "ffffffffffffffff-ffffffffffffffff.wal";
 const GUARD_TEXT: &str = "\n\n\
     The data in this directory is kelson's, and this file keeps etcd from starting beside it with older data or none.\n\
     To go back to etcd with everything: `kelson snapshot export DIRECTORY --data-dir NEW_DIRECTORY`, then start \
@@ -238,7 +238,7 @@ pub fn encode(member_id: u64, cluster_id: u64, entries: &[Entry], state: HardSta
 ///
 /// # Errors
 /// Fails if the directory or the file cannot be created.
-pub fn write_guard(disk: &dyn Disk, dir: &Path) -> std::io::Result<()> {
+pub(crate) fn write_guard(disk: &dyn Disk, dir: &Path) -> std::io::Result<()> {
     let path: PathBuf = dir.join(GUARD_FILE);
     if disk.exists(&path)? {
         return Ok(());

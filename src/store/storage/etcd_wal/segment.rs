@@ -24,7 +24,7 @@ const LENGTH_BITS: u32 = 56;
 const PADDED: u64 = 0x80;
 
 /// Decodes the records of one segment, one at a time, because a segment has 64 MB.
-pub struct Segment {
+pub(crate) struct Segment {
     pub path: PathBuf,
     reader: BufReader<Stream>,
     len: usize,
@@ -39,7 +39,7 @@ impl Segment {
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn open(disk: &dyn Disk, path: PathBuf, is_last: bool) -> Result<Self, Error> {
+    pub(crate) fn open(disk: &dyn Disk, path: PathBuf, is_last: bool) -> Result<Self, Error> {
         let file = disk.open(&path, OpenMode::Read).map_err(io_error("read", &path))?;
         let len = file.len().map_err(io_error("read", &path))?;
         Ok(Self { path, reader: BufReader::new(Stream::new(file, 0, len)), len: len as usize, offset: 0, is_last })
@@ -50,7 +50,7 @@ impl Segment {
     ///
     /// # Errors
     /// Returns [`Error::Corrupt`] for any other invalid record.
-    pub fn next(&mut self, crc: &mut u32) -> Result<Option<Record>, Error> {
+    pub(crate) fn next(&mut self, crc: &mut u32) -> Result<Option<Record>, Error> {
         match self.len - self.offset {
             0 => return Ok(None),
             1..LENGTH_BYTES => return self.on_truncated("truncated length field"),
@@ -109,7 +109,7 @@ impl Segment {
 }
 
 /// Appends a framed record to `out`.
-pub fn append_frame(out: &mut Vec<u8>, record: &Record) {
+pub(crate) fn append_frame(out: &mut Vec<u8>, record: &Record) {
     let record = record.encode_to_vec();
     let padding = record.len().next_multiple_of(ALIGN) - record.len();
     let padding_bits = if padding > 0 { (PADDED | padding as u64) << LENGTH_BITS } else { 0 };

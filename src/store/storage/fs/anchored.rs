@@ -22,21 +22,21 @@ struct Anchor {
 }
 
 /// Another disk, with directories that must stay in place.
-pub struct AnchoredDisk {
+pub(crate) struct AnchoredDisk {
     disk: Arc<dyn Disk>,
     anchors: Vec<Anchor>,
 }
 
 impl AnchoredDisk {
     /// Creates a disk without anchors.
-    pub fn new(disk: Arc<dyn Disk>) -> Self {
+    pub(crate) fn new(disk: Arc<dyn Disk>) -> Self {
         Self { disk, anchors: Vec::new() }
     }
 
     /// Allows changes below `scope` only while `dir` is the directory that it is now. Does nothing if
     /// `dir` is missing. The caller keeps `dir` or a file in it open, so that its inode number is not
     /// reused.
-    pub fn anchor(&mut self, scope: &Path, dir: &Path) -> io::Result<()> {
+    pub(crate) fn anchor(&mut self, scope: &Path, dir: &Path) -> io::Result<()> {
         if let Some(identity) = self.identity(dir)? {
             self.anchors.push(Anchor { scope: scope.to_owned(), dir: dir.to_owned(), identity });
         }

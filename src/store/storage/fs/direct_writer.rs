@@ -19,7 +19,7 @@ const BUFFER_BYTES: Tunable<usize> = Tunable::new(2 << 20, 4 * PAGE_BYTES);
 
 /// A [`File`] that appends with direct I/O. A write may report the failure of an earlier write, and
 /// a sync reports every failure.
-pub struct DirectWriter {
+pub(crate) struct DirectWriter {
     file: Arc<dyn File>,
     /// Locked for each call. `None` after any modification other than an append, from which point
     /// all I/O uses the page cache.
@@ -136,7 +136,7 @@ impl Drop for Appender {
 
 impl DirectWriter {
     /// Takes two handles to the same empty file: a regular one and one for direct I/O.
-    pub fn new(file: Arc<dyn File>, direct: Arc<dyn File>) -> Self {
+    pub(crate) fn new(file: Arc<dyn File>, direct: Arc<dyn File>) -> Self {
         let appender = Appender { direct, offset: 0, active: AlignedBuffer::new(), in_flight: None, failure: None };
         Self { file, appender: Mutex::new(Some(appender)) }
     }

@@ -59,21 +59,10 @@ pub fn disk_for(encryption: &Encryption) -> Result<Arc<dyn Disk>, crate::storage
     Ok(wrap(Arc::new(RealDisk), Cipher::for_files(encryption)?.as_ref()))
 }
 
-/// Returns the ID of a file's data key, or 0 if the file is unencrypted. `disk` must be the raw
-/// disk.
+/// Returns the wrapped key of a file with the raw contents `bytes`, or `None` if it is unencrypted.
 ///
 /// # Errors
-/// Returns I/O errors, or [`io::ErrorKind::InvalidData`] if the header is corrupt.
-pub fn key_id(disk: &dyn Disk, path: &Path) -> io::Result<u64> {
-    Ok(key_of_file(disk, path)?.map_or(0, |key| key.id))
-}
-
-/// Like [`key_id`], but returns the wrapped key.
-pub fn key_of_file(disk: &dyn Disk, path: &Path) -> io::Result<Option<WrappedKey>> {
-    Ok(Header::read(&*disk.open(path, OpenMode::Read)?)?.map(|header| header.key))
-}
-
-/// Like [`key_of_file`], for the contents of a file.
+/// Returns [`io::ErrorKind::InvalidData`] if the header is corrupt.
 pub fn key_of_bytes(bytes: &[u8]) -> io::Result<Option<WrappedKey>> {
     Ok(Header::decode(bytes)?.map(|header| header.key))
 }
@@ -83,7 +72,7 @@ pub fn key_of_bytes(bytes: &[u8]) -> io::Result<Option<WrappedKey>> {
 ///
 /// # Errors
 /// Fails if the file cannot be opened or its key is missing.
-pub fn check_key(disk: &dyn Disk, path: &Path, cipher: Option<&Cipher>) -> io::Result<()> {
+pub(crate) fn check_key(disk: &dyn Disk, path: &Path, cipher: Option<&Cipher>) -> io::Result<()> {
     match Header::read(&*disk.open(path, OpenMode::Read)?) {
         Ok(Some(header)) => header.data_key(cipher).map(drop),
         Ok(None) | Err(_) => Ok(()),
@@ -441,7 +430,7 @@ mod tests {
             }
             let ciphertext = crate::storage::fs::read(&*raw_disk, path).unwrap();
             prop_assert!(!ciphertext.windows(6).any(|part| part == b"plain "));
-            prop_assert_ne!(key_id(&*raw_disk, path).unwrap(), 0);
+            prop_assert!(key_of_bytes(&crate::storage::fs::read(&*raw_disk, path).unwrap()).unwrap().is_some());
         }
     }
 
@@ -452,7 +441,7 @@ mod tests {
         raw_disk.open(path, OpenMode::Create).unwrap().write_at(0, b"raw text").unwrap();
         let disk = wrap(raw_disk.clone(), Some(&cipher));
         assert_eq!(crate::storage::fs::read(&*disk, path).unwrap(), b"raw text");
-        assert_eq!(key_id(&*raw_disk, path).unwrap(), 0);
+        assert!(key_of_bytes(&crate::storage::fs::read(&*raw_disk, path).unwrap()).unwrap().is_none());
         let good = encode(&cipher.current().unwrap(), b"secret");
         assert_eq!(decode(Some(&cipher), good.clone()).unwrap(), b"secret");
         assert_eq!(decode(None, b"raw text".to_vec()).unwrap(), b"raw text");

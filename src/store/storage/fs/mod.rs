@@ -24,9 +24,9 @@ use std::sync::Arc;
 
 use rustix::io::Errno;
 
-pub use anchored::AnchoredDisk;
+pub(crate) use anchored::AnchoredDisk;
 pub use read_only::ReadOnlyDisk;
-pub use real::RealLock;
+pub(crate) use real::RealLock;
 pub use real::{RealDisk, reject_pipe};
 pub use sim::{Faults, SimDisk};
 
@@ -38,7 +38,7 @@ pub const PAGE_BYTES: usize = 4096;
 const SYNC_INTERVAL_BYTES: u64 = 4 << 20;
 /// Bytes between syncs for a file that is written in the background, on the same disk as the WAL.
 /// At this size the p99 put latency is 1.3 times its baseline, compared with 2.3 times at 4 MiB.
-pub const BACKGROUND_SYNC_BYTES: u64 = 512 << 10;
+pub(crate) const BACKGROUND_SYNC_BYTES: u64 = 512 << 10;
 
 /// The mode for [`Disk::open`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -256,7 +256,7 @@ pub struct PageBuffer {
 
 impl PageBuffer {
     /// Concatenates `parts` in the buffer, zero-padded to a page boundary.
-    pub fn fill_from(&mut self, parts: &[&[u8]]) -> &mut [u8] {
+    pub(crate) fn fill_from(&mut self, parts: &[&[u8]]) -> &mut [u8] {
         let len = parts.iter().map(|part| part.len()).sum::<usize>().next_multiple_of(PAGE_BYTES);
         if self.bytes.len() < len + PAGE_BYTES {
             self.bytes = vec![0; len.next_power_of_two() + PAGE_BYTES];
@@ -274,7 +274,7 @@ impl PageBuffer {
     }
 
     /// Frees the buffer if it is larger than `bytes_max`.
-    pub fn shrink_to(&mut self, bytes_max: usize) {
+    pub(crate) fn shrink_to(&mut self, bytes_max: usize) {
         if self.bytes.len() > bytes_max + PAGE_BYTES {
             self.bytes = Vec::new();
         }
@@ -304,7 +304,7 @@ impl Stream {
     }
 
     /// Returns the underlying file.
-    pub fn into_file(self) -> Arc<dyn File> {
+    pub(crate) fn into_file(self) -> Arc<dyn File> {
         self.file
     }
 }
@@ -354,7 +354,7 @@ pub fn parent_of(path: &Path) -> &Path {
 
 /// Returns `path` relative to `dir`, if their names show that it is `dir` or lies below it. Symbolic
 /// links are not resolved.
-pub fn path_below(dir: &Path, path: &Path) -> Option<PathBuf> {
+pub(crate) fn path_below(dir: &Path, path: &Path) -> Option<PathBuf> {
     let path = std::path::absolute(path).ok()?;
     let inner = path.strip_prefix(std::path::absolute(dir).ok()?).ok()?;
     inner.iter().all(|name| name != "..").then(|| inner.to_owned())
@@ -366,7 +366,7 @@ pub fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// Like [`read`], for an open file.
-pub fn read_all(file: &dyn File) -> io::Result<Vec<u8>> {
+pub(crate) fn read_all(file: &dyn File) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; file.len()? as usize];
     let read = file.read_at(0, &mut bytes)?;
     bytes.truncate(read);

@@ -25,7 +25,7 @@ struct RealFile(fs::File);
 
 /// A file whose `flock` is released on drop. The kernel also releases it when the process dies, so a
 /// stale lock file never blocks startup.
-pub struct RealLock {
+pub(crate) struct RealLock {
     pub file: fs::File,
 }
 

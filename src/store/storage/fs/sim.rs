@@ -168,7 +168,8 @@ impl SimDisk {
     }
 
     /// Returns the number of write boundaries so far.
-    pub fn boundaries(&self) -> u64 {
+    #[cfg(test)]
+    pub(crate) fn boundaries(&self) -> u64 {
         self.0.boundaries.load(Ordering::Relaxed)
     }
 
@@ -186,7 +187,8 @@ impl SimDisk {
 
     /// The worst case of [`SimDisk::crash`]: every unsynced page turns into garbage. Directory
     /// changes survive.
-    pub fn crash_to_garbage(&self, seed: u64) {
+    #[cfg(test)]
+    pub(crate) fn crash_to_garbage(&self, seed: u64) {
         self.crash_with(CrashRng { state: seed, keep: 1.0, is_garbage: true });
     }
 

@@ -23,7 +23,7 @@ pub(super) struct UncachedFile {
 }
 
 impl UncachedFile {
-    pub fn open(path: &Path) -> io::Result<Self> {
+    pub(crate) fn open(path: &Path) -> io::Result<Self> {
         let buffered = fs::File::open(path)?;
         let open_direct = |flag| fs::OpenOptions::new().read(true).custom_flags(flag).open(path);
         let direct = match os::fs::direct_io_flag().and_then(open_direct) {

@@ -29,7 +29,7 @@ fn missing() -> io::Error {
 }
 
 /// Stand-in for the reader of checkpoints.
-pub mod checkpoint {
+pub(crate) mod checkpoint {
     use super::{Path, io};
     use crate::storage::encryption::Cipher;
 

@@ -47,7 +47,7 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 /// # Errors
 /// [`io::ErrorKind::InvalidData`] if the checkpoint is corrupt, which may show only after the last
 /// record. Also returns the errors of `visit` and of the machine.
-pub fn fold<T: Send + 'static>(
+pub(crate) fn fold<T: Send + 'static>(
     dir: &Path,
     cipher: Option<&Cipher>,
     temp_dir: &Path,
@@ -92,7 +92,7 @@ pub fn fold<T: Send + 'static>(
 }
 
 /// Returns the index of the last WAL entry that the checkpoint in `dir` probably holds.
-pub fn applied_hint(dir: &Path) -> Option<u64> {
+pub(crate) fn applied_hint(dir: &Path) -> Option<u64> {
     let bytes = read(&RealDisk, &dir.join("APPLIED")).ok()?;
     Some(u64::from_le_bytes(without_crc(&bytes)?.try_into().ok()?))
 }
@@ -155,7 +155,7 @@ impl Checksum {
         Some(Self { batches: next()?, entries: next()?, hash: next()? })
     }
 
-    pub fn add(&mut self, key: &[u8], value: &[u8]) {
+    pub(crate) fn add(&mut self, key: &[u8], value: &[u8]) {
         self.entries += 1;
         self.hash = self.hash.wrapping_add(entry_hash(key, value));
     }

@@ -15,7 +15,7 @@
 //! sled runs the `sync` command twice on open, which waits for all dirty pages on the machine. It goes
 //! on if `sync` is not on the `PATH`, which the binary arranges in `process::sled_workaround`.
 
-pub mod checkpoint;
+pub(crate) mod checkpoint;
 pub mod test_util;
 #[cfg(test)]
 mod tests;

@@ -50,21 +50,21 @@ use bytes::Bytes;
 use crate::storage::fs::PAGE_BYTES;
 
 /// Format version of records.
-pub const FORMAT: u8 = 1;
+pub(crate) const FORMAT: u8 = 1;
 /// Format version of new unencrypted segments. Older versions are read but never written.
-pub const SEGMENT_FORMAT: u32 = 2;
+pub(crate) const SEGMENT_FORMAT: u32 = 2;
 /// Format version of new encrypted segments.
-pub const ENCRYPTED_FORMAT: u32 = 3;
+pub(crate) const ENCRYPTED_FORMAT: u32 = 3;
 /// Number of tail pages at the end of a segment.
-pub const TAIL_PAGES: usize = 2;
+pub(crate) const TAIL_PAGES: usize = 2;
 /// Size of a segment header. It takes a full page, so that writing a record cannot corrupt it.
 pub const SEGMENT_HEADER_BYTES: usize = 4096;
 /// Size of a record header.
 pub const RECORD_HEADER_BYTES: usize = 48;
 /// Alignment of records, in bytes.
-pub const RECORD_ALIGN: usize = 8;
+pub(crate) const RECORD_ALIGN: usize = 8;
 /// The Raft group ID. There is only one group.
-pub const GROUP: u32 = 0;
+pub(crate) const GROUP: u32 = 0;
 
 const MAGIC: &[u8; 8] = b"kelsonlg";
 const HEADER_FIELDS_END: usize = 40;
@@ -120,7 +120,7 @@ impl Position {
     }
 
     /// Returns the segment number.
-    pub fn segment(self) -> u32 {
+    pub(crate) fn segment(self) -> u32 {
         (self.0 >> 32) as u32
     }
 
@@ -170,7 +170,7 @@ impl SegmentHeader {
     }
 
     /// Returns true if the segment's format has tail pages.
-    pub fn has_tail_pages(&self) -> bool {
+    pub(crate) fn has_tail_pages(&self) -> bool {
         self.format > 1
     }
 
@@ -226,7 +226,7 @@ impl SegmentHeader {
     }
 
     /// Encodes a tail page. `partial` is the content so far of the page at `offset`.
-    pub fn encode_tail_page(&self, offset: usize, partial: &[u8], durable: Position) -> Vec<u8> {
+    pub(crate) fn encode_tail_page(&self, offset: usize, partial: &[u8], durable: Position) -> Vec<u8> {
         let mut page = Vec::with_capacity(PAGE_BYTES);
         let tail_page = Record { index: offset as u64, ..Record::plain(Kind::TailPage, partial) };
         tail_page.encode(self.epoch, durable, &mut page);
@@ -276,7 +276,7 @@ pub struct TailPage {
     /// The durable position when the tail page was written.
     pub durable: Position,
     /// True if the record area did not already contain the copied bytes.
-    pub is_missing: bool,
+    pub(crate) is_missing: bool,
 }
 
 /// A WAL record with a borrowed payload.
@@ -295,7 +295,7 @@ pub struct Record<'a> {
 }
 
 /// Returns the encoded size of a record with `payload` bytes of payload.
-pub fn record_bytes(payload: usize) -> usize {
+pub(crate) fn record_bytes(payload: usize) -> usize {
     (RECORD_HEADER_BYTES + payload).next_multiple_of(RECORD_ALIGN)
 }
 

@@ -29,52 +29,52 @@ pub(super) struct EntryIndex {
 
 impl EntryIndex {
     /// Creates an empty index whose first entry will be `first`.
-    pub fn new(first: u64, cache_bytes_max: usize) -> Self {
+    pub(crate) fn new(first: u64, cache_bytes_max: usize) -> Self {
         Self { offsets: OffsetTable::new(first), cache_bytes_max, ..Self::default() }
     }
 
     /// Returns the index of the oldest entry, or of the next entry if there is none.
-    pub fn first(&self) -> u64 {
+    pub(crate) fn first(&self) -> u64 {
         self.offsets.first()
     }
 
     /// Returns the index that the next entry must have.
-    pub fn next(&self) -> u64 {
+    pub(crate) fn next(&self) -> u64 {
         self.offsets.next()
     }
 
     /// Returns the index and term of the newest entry.
-    pub fn last(&self) -> Option<(u64, u64)> {
+    pub(crate) fn last(&self) -> Option<(u64, u64)> {
         self.offsets.last().map(|location| (location.index, location.term))
     }
 
     /// Returns the number of truncations so far.
-    pub fn generation(&self) -> u32 {
+    pub(crate) fn generation(&self) -> u32 {
         self.generation
     }
 
     /// Returns the total payload size and the memory used by the cache.
-    pub fn bytes(&self) -> (u64, usize) {
+    pub(crate) fn bytes(&self) -> (u64, usize) {
         (self.offsets.bytes(), self.cache_bytes)
     }
 
     /// Returns the memory used by the offset table.
-    pub fn offset_table_bytes(&self) -> usize {
+    pub(crate) fn offset_table_bytes(&self) -> usize {
         self.offsets.memory_bytes()
     }
 
     /// Returns the total payload size of the entries after `index`.
-    pub fn bytes_after(&self, index: u64) -> u64 {
+    pub(crate) fn bytes_after(&self, index: u64) -> u64 {
         self.offsets.bytes_after(index)
     }
 
     /// Returns the lowest index that has at most `bytes` of payload after it.
-    pub fn purge_index_retaining(&self, bytes: u64) -> u64 {
+    pub(crate) fn purge_index_retaining(&self, bytes: u64) -> u64 {
         self.offsets.purge_index_retaining(bytes)
     }
 
     /// Returns the last index stored in segment `number` or an earlier one, or 0 if there is none.
-    pub fn last_in_segment(&self, number: u32) -> u64 {
+    pub(crate) fn last_in_segment(&self, number: u32) -> u64 {
         let (mut from, mut to) = (self.first(), self.next());
         while from < to {
             let middle = from + (to - from) / 2;
@@ -85,22 +85,22 @@ impl EntryIndex {
     }
 
     /// Returns the number of the segment that holds the oldest entry.
-    pub fn first_segment(&self) -> Option<u32> {
+    pub(crate) fn first_segment(&self) -> Option<u32> {
         (self.first() < self.next()).then(|| self.offsets.get(self.first()).position.segment())
     }
 
     /// Returns the index of the oldest cached entry. All later entries are cached too.
-    pub fn first_cached(&self) -> u64 {
+    pub(crate) fn first_cached(&self) -> u64 {
         self.next() - self.cache.len() as u64
     }
 
     /// Appends an entry that has not been written yet.
-    pub fn append(&mut self, entry: LogEntry) {
+    pub(crate) fn append(&mut self, entry: LogEntry) {
         self.append_at(entry, UNWRITTEN);
     }
 
     /// Appends and caches an entry that is stored at `position`.
-    pub fn append_at(&mut self, entry: LogEntry, position: Position) {
+    pub(crate) fn append_at(&mut self, entry: LogEntry, position: Position) {
         let payload_bytes = entry.payload.len() as u32;
         let location = EntryLocation {
             index: entry.index,
@@ -117,7 +117,7 @@ impl EntryIndex {
 
     /// Appends an entry without caching it. This clears the cache, which must be a suffix of the
     /// log, so all earlier entries must have been written.
-    pub fn append_on_disk(&mut self, index: u64, term: u64, position: Position, payload_bytes: u32) {
+    pub(crate) fn append_on_disk(&mut self, index: u64, term: u64, position: Position, payload_bytes: u32) {
         debug_assert!(
             self.offsets.last().is_none_or(|last| last.position != UNWRITTEN),
             "unwritten entries stay cached"
@@ -128,12 +128,12 @@ impl EntryIndex {
     }
 
     /// Records where an entry was written, unless it has since been truncated or purged.
-    pub fn mark_written(&mut self, index: u64, generation: u32, position: Position) {
+    pub(crate) fn mark_written(&mut self, index: u64, generation: u32, position: Position) {
         self.offsets.mark_written(index, generation, position);
     }
 
     /// Evicts written entries, oldest first, until the cache fits its budget.
-    pub fn evict(&mut self) {
+    pub(crate) fn evict(&mut self) {
         while self.cache_bytes > self.cache_bytes_max.min(kelson_base::memory_budget::cache_bytes_max()) {
             let oldest = self.offsets.get(self.first_cached());
             if oldest.position == UNWRITTEN {
@@ -145,7 +145,7 @@ impl EntryIndex {
     }
 
     /// Removes the entries from `from` on.
-    pub fn truncate_from(&mut self, from: u64) {
+    pub(crate) fn truncate_from(&mut self, from: u64) {
         self.generation += 1;
         while self.next() > from
             && let Some(location) = self.offsets.pop()
@@ -158,7 +158,7 @@ impl EntryIndex {
     }
 
     /// Removes the entries before `first`. If `first` is past the end, it becomes the next index.
-    pub fn purge_before(&mut self, first: u64) {
+    pub(crate) fn purge_before(&mut self, first: u64) {
         while self.first_cached() < first.min(self.next()) {
             self.cache_bytes -= self.offsets.get(self.first_cached()).memory_bytes();
             self.cache.pop_front();
@@ -168,7 +168,7 @@ impl EntryIndex {
 
     /// Returns the locations of the written entries from `start` on, cached or not, up to about
     /// `bytes_max` bytes.
-    pub fn written(&self, start: u64, bytes_max: usize) -> Vec<EntryLocation> {
+    pub(crate) fn written(&self, start: u64, bytes_max: usize) -> Vec<EntryLocation> {
         let (mut locations, mut bytes) = (Vec::new(), 0);
         for index in start.max(self.first())..self.next() {
             let location = self.offsets.get(index);
@@ -184,7 +184,7 @@ impl EntryIndex {
     /// Selects the entries in `start..end`, up to `bytes_max` bytes of payload but at least one
     /// entry. Returns the locations of the uncached entries, and the cached entries that follow
     /// them.
-    pub fn select(&self, start: u64, end: u64, bytes_max: usize) -> (Vec<EntryLocation>, Vec<LogEntry>) {
+    pub(crate) fn select(&self, start: u64, end: u64, bytes_max: usize) -> (Vec<EntryLocation>, Vec<LogEntry>) {
         let (mut locations, mut entries) = (Vec::new(), Vec::new());
         let first_cached = self.first_cached();
         let mut bytes = 0;

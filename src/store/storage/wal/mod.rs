@@ -46,6 +46,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use kelson_base::blocking::{Notifier, WorkerLoop};
+use kelson_base::clock::Clock;
+use kelson_base::memory_budget;
+use kelson_base::pending_io::PendingIo;
 use parking_lot::{Condvar, Mutex};
 
 use self::index::EntryIndex;
@@ -56,10 +60,6 @@ use self::writer::Writer;
 use super::fs::{Disk, PAGE_BYTES};
 use crate::storage::encryption::Cipher;
 use format::{Kind, Record};
-use kelson_base::blocking::{Notifier, WorkerLoop};
-use kelson_base::clock::Clock;
-use kelson_base::memory_budget;
-use kelson_base::pending_io::PendingIo;
 
 /// Default size of a segment file.
 pub const SEGMENT_BYTES: u64 = 16 << 20;
@@ -70,7 +70,7 @@ const DISK_CAPACITY_DIVISOR: u64 = 64;
 pub const INDEXED_SCAN_MIN_BYTES: u64 = 128 << 20;
 /// Maximum payload size of an entry. Far above any request limit and far below the range of segment
 /// offsets.
-pub const PAYLOAD_BYTES_MAX: usize = 1 << 30;
+pub(crate) const PAYLOAD_BYTES_MAX: usize = 1 << 30;
 /// Maximum valid index and term. No real log gets this far, so larger values indicate corruption.
 /// The headroom keeps later increments from overflowing.
 pub const INDEX_MAX: u64 = u64::MAX / 2;
@@ -228,7 +228,7 @@ pub struct WalSizes {
     /// Number of segments in use, excluding preallocated and spare files.
     pub segments: u64,
     /// Total size of the segments in use.
-    pub disk_bytes: u64,
+    pub(crate) disk_bytes: u64,
     /// Bytes written since the WAL was opened.
     pub written_bytes: u64,
     /// Number of syncs since the WAL was opened.

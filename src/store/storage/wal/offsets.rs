@@ -23,12 +23,12 @@ pub(super) struct EntryLocation {
     pub payload_bytes: u32,
     /// Number of truncations before the entry was appended. Distinguishes it from a later entry
     /// with the same index.
-    pub generation: u32,
+    pub(crate) generation: u32,
 }
 
 impl EntryLocation {
     /// Returns the memory that the entry uses when cached.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.payload_bytes as usize + ENTRY_OVERHEAD_BYTES
     }
 }
@@ -58,22 +58,22 @@ pub(super) struct OffsetTable {
 
 impl OffsetTable {
     /// Creates an empty table whose first entry will be `first`.
-    pub fn new(first: u64) -> Self {
+    pub(crate) fn new(first: u64) -> Self {
         Self { first, ..Self::default() }
     }
 
     /// Returns the memory used by the table.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.chunks.len() * CHUNK_ENTRIES * size_of::<Slot>()
     }
 
     /// Returns the index of the oldest entry, or of the next entry if there is none.
-    pub fn first(&self) -> u64 {
+    pub(crate) fn first(&self) -> u64 {
         self.first
     }
 
     /// Returns the index that the next entry must have.
-    pub fn next(&self) -> u64 {
+    pub(crate) fn next(&self) -> u64 {
         self.first + self.len as u64
     }
 
@@ -83,19 +83,19 @@ impl OffsetTable {
     }
 
     /// Returns the location of entry `index`, which must be in the table.
-    pub fn get(&self, index: u64) -> EntryLocation {
+    pub(crate) fn get(&self, index: u64) -> EntryLocation {
         debug_assert!((self.first..self.next()).contains(&index), "entry {index} is in the table");
         let Slot { term, position, payload_bytes, generation, .. } = *self.slot((index - self.first) as usize);
         EntryLocation { index, term, position, payload_bytes, generation }
     }
 
     /// Returns the location of the newest entry.
-    pub fn last(&self) -> Option<EntryLocation> {
+    pub(crate) fn last(&self) -> Option<EntryLocation> {
         (self.len > 0).then(|| self.get(self.next() - 1))
     }
 
     /// Adds an entry, which must have the next index.
-    pub fn push(&mut self, location: EntryLocation) {
+    pub(crate) fn push(&mut self, location: EntryLocation) {
         assert_eq!(location.index, self.next(), "entry indexes must be contiguous");
         let EntryLocation { term, position, payload_bytes, generation, .. } = location;
         let slot = Slot { term, position, bytes_before: self.bytes_end, payload_bytes, generation };
@@ -112,7 +112,7 @@ impl OffsetTable {
     }
 
     /// Removes and returns the newest entry.
-    pub fn pop(&mut self) -> Option<EntryLocation> {
+    pub(crate) fn pop(&mut self) -> Option<EntryLocation> {
         let last = self.last()?;
         let slot = self.chunks.back_mut().and_then(Vec::pop).expect("no chunk is empty");
         if self.chunks.back().is_some_and(Vec::is_empty) {
@@ -127,7 +127,7 @@ impl OffsetTable {
     }
 
     /// Records where an entry was written, unless it has since been truncated or purged.
-    pub fn mark_written(&mut self, index: u64, generation: u32, position: Position) {
+    pub(crate) fn mark_written(&mut self, index: u64, generation: u32, position: Position) {
         let Some(offset) = index.checked_sub(self.first).filter(|offset| *offset < self.len as u64) else { return };
         let slot_index = self.skipped + offset as usize;
         let slot = &mut self.chunks[slot_index / CHUNK_ENTRIES][slot_index % CHUNK_ENTRIES];
@@ -137,7 +137,7 @@ impl OffsetTable {
     }
 
     /// Removes the entries before `first`. If `first` is past the end, it becomes the next index.
-    pub fn purge_before(&mut self, first: u64) {
+    pub(crate) fn purge_before(&mut self, first: u64) {
         let Some(purged) = first.checked_sub(self.first) else { return };
         if purged >= self.len as u64 {
             return self.clear(first);
@@ -154,14 +154,14 @@ impl OffsetTable {
     }
 
     /// Lowers the next index to `first` if the table is empty.
-    pub fn lower_first(&mut self, first: u64) {
+    pub(crate) fn lower_first(&mut self, first: u64) {
         if self.len == 0 {
             self.first = self.first.min(first);
         }
     }
 
     /// Returns the total payload size of all entries.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes_from(0)
     }
 
@@ -170,12 +170,12 @@ impl OffsetTable {
     }
 
     /// Returns the total payload size of the entries after `index`.
-    pub fn bytes_after(&self, index: u64) -> u64 {
+    pub(crate) fn bytes_after(&self, index: u64) -> u64 {
         self.bytes_from((index + 1).saturating_sub(self.first) as usize)
     }
 
     /// Returns the lowest index that has at most `bytes` of payload after it.
-    pub fn purge_index_retaining(&self, bytes: u64) -> u64 {
+    pub(crate) fn purge_index_retaining(&self, bytes: u64) -> u64 {
         let (mut from, mut to) = (0, self.len);
         while from < to {
             let middle = usize::midpoint(from, to);

@@ -36,7 +36,7 @@ pub(super) struct SegmentInventory {
     /// The spare files found by recovery.
     pub spares: Vec<PathBuf>,
     /// The highest epoch of any header on disk.
-    pub last_epoch: u64,
+    pub(crate) last_epoch: u64,
     /// A preallocated segment that was never used.
     pub ready: Option<Segment>,
     /// Provides the data key for new segments. `None` disables encryption.
@@ -89,7 +89,7 @@ enum Job {
 
 impl Preallocator {
     /// Creates a preallocator, with a thread if `background` is set.
-    pub fn start(disk: Arc<dyn Disk>, inventory: SegmentInventory, background: bool) -> io::Result<Self> {
+    pub(crate) fn start(disk: Arc<dyn Disk>, inventory: SegmentInventory, background: bool) -> io::Result<Self> {
         let key = inventory.cipher.as_ref().map_or(0, Cipher::current_id);
         let state = PoolState {
             jobs: VecDeque::new(),
@@ -112,7 +112,7 @@ impl Preallocator {
 
     /// Schedules the preallocation of segment `number`. Does nothing if there is no thread, or if a
     /// segment is ready or in progress.
-    pub fn request(&self, number: u32, zero_fill: bool) {
+    pub(crate) fn request(&self, number: u32, zero_fill: bool) {
         let mut state = self.pool.state.lock();
         if self.thread.is_some() && !state.preparing && state.ready.is_none() && state.failed != Some(number) {
             state.preparing = true;
@@ -123,7 +123,7 @@ impl Preallocator {
 
     /// Returns segment `number` with at least `bytes_min` bytes and data key `key`. Uses the
     /// preallocated segment if it matches, and creates one otherwise.
-    pub fn take(&self, number: u32, bytes_min: u64, key: Option<&Arc<DataKey>>) -> io::Result<Segment> {
+    pub(crate) fn take(&self, number: u32, bytes_min: u64, key: Option<&Arc<DataKey>>) -> io::Result<Segment> {
         let key_id = key.map_or(0, |key| key.id());
         let ready = {
             let mut state = self.pool.state.lock();
@@ -158,7 +158,7 @@ impl Preallocator {
 
     /// Recycles or deletes purged segments. The caller must have removed them from the WAL's
     /// segment map.
-    pub fn retire(&self, paths: Vec<PathBuf>) {
+    pub(crate) fn retire(&self, paths: Vec<PathBuf>) {
         if self.thread.is_none() {
             return self.pool.retire(paths);
         }

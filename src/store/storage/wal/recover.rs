@@ -47,10 +47,10 @@ pub(super) struct ScanResult {
     pub segments: BTreeMap<u32, Arc<Segment>>,
     pub index: EntryIndex,
     /// The scan verified all entries from this index on.
-    pub verified_from: u64,
+    pub(crate) verified_from: u64,
     /// Data that exists only in tail pages. Reads need it until the repair writes it to its final
     /// offset.
-    pub patches: Vec<Patch>,
+    pub(crate) patches: Vec<Patch>,
     pub plan: RepairPlan,
 }
 
@@ -64,9 +64,9 @@ pub(super) struct RepairPlan {
     /// Segments whose entries are purged or were never acknowledged.
     pub unusable: Vec<PathBuf>,
     /// Segments that have an index file but are not completed segments of the stream.
-    pub stale_indexes: Vec<PathBuf>,
+    pub(crate) stale_indexes: Vec<PathBuf>,
     /// Segment indexes to write, each with the end position of its segment.
-    pub new_indexes: Vec<(SegmentIndexBuilder, Position)>,
+    pub(crate) new_indexes: Vec<(SegmentIndexBuilder, Position)>,
 }
 
 /// A page that is incomplete or corrupt in the record area, reconstructed from a tail page.
@@ -77,7 +77,7 @@ pub(super) struct Patch {
 
 impl Patch {
     /// Overlays the page on `bytes`, which were read at `start`, where the two overlap.
-    pub fn apply(&self, start: Position, bytes: &mut [u8]) {
+    pub(crate) fn apply(&self, start: Position, bytes: &mut [u8]) {
         let (from, to) = (
             self.position.0.max(start.0),
             (self.position.0 + self.page.len() as u64).min(start.0 + bytes.len() as u64),
@@ -101,12 +101,12 @@ pub(super) struct ResumeState {
     /// Position of the next record. Everything before it is durable after the repair.
     pub end: Position,
     /// The highest `durable` field of any record.
-    pub recorded_durable: Position,
+    pub(crate) recorded_durable: Position,
     /// End of the last record that may have been acknowledged. Commit hints and padding do not
     /// count.
-    pub content_end: Position,
+    pub(crate) content_end: Position,
     /// The partial index of the active segment.
-    pub index_builder: SegmentIndexBuilder,
+    pub(crate) index_builder: SegmentIndexBuilder,
     pub inventory: SegmentInventory,
 }
 
@@ -389,9 +389,9 @@ pub(super) type TrailingSegments = Vec<(Arc<Segment>, bool)>;
 pub(super) struct TailContents {
     /// The record area, with the tail pages applied.
     pub bytes: SegmentBuf,
-    pub tail_pages: Vec<TailPage>,
+    pub(crate) tail_pages: Vec<TailPage>,
     /// True if a torn write follows the last valid record and must be discarded.
-    pub is_torn: bool,
+    pub(crate) is_torn: bool,
 }
 
 /// The state accumulated while replaying the record stream.

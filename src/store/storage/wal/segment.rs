@@ -64,28 +64,28 @@ pub(super) struct Segment {
 
 impl Segment {
     /// Returns the segment's sequence number.
-    pub fn number(&self) -> u32 {
+    pub(crate) fn number(&self) -> u32 {
         self.header.segment
     }
 
     /// Returns the offset up to which records can be appended. Returns 0 if the segment has an old
     /// format or does not use data key `key`.
-    pub fn append_limit(&self, key: u64) -> u64 {
+    pub(crate) fn append_limit(&self, key: u64) -> u64 {
         if self.header.has_tail_pages() && self.header.key == key { self.header.records_end() } else { 0 }
     }
 
     /// Returns the on-disk size of a payload of `payload` bytes.
-    pub fn stored_bytes(&self, payload: usize) -> usize {
+    pub(crate) fn stored_bytes(&self, payload: usize) -> usize {
         if self.header.key == 0 { payload } else { payload + OVERHEAD_BYTES }
     }
 
     /// Returns the plaintext size of a payload that takes `stored` bytes on disk.
-    pub fn plaintext_bytes(&self, stored: usize) -> usize {
+    pub(crate) fn plaintext_bytes(&self, stored: usize) -> usize {
         if self.header.key == 0 { stored } else { stored.saturating_sub(OVERHEAD_BYTES) }
     }
 
     /// Returns true if the segment is encrypted with a key that this member does not have.
-    pub fn is_key_missing(&self) -> bool {
+    pub(crate) fn is_key_missing(&self) -> bool {
         self.header.key != 0 && self.key.is_none()
     }
 
@@ -93,7 +93,7 @@ impl Segment {
     ///
     /// # Errors
     /// Fails if the key is missing or authentication fails.
-    pub fn decrypt(&self, entry: &Record<'_>) -> Result<Option<Vec<u8>>, String> {
+    pub(crate) fn decrypt(&self, entry: &Record<'_>) -> Result<Option<Vec<u8>>, String> {
         if self.header.key == 0 {
             return Ok(None);
         }
@@ -167,13 +167,13 @@ pub(super) struct SegmentBuilder<'a> {
 impl SegmentBuilder<'_> {
     /// Creates a segment with its space reserved and `first` as its first record. On return it is
     /// durable under its final name.
-    pub fn reserve(&self, first: Option<&Record<'_>>) -> io::Result<Segment> {
+    pub(crate) fn reserve(&self, first: Option<&Record<'_>>) -> io::Result<Segment> {
         self.create(first, |file| file.preallocate(self.header.bytes))
     }
 
     /// Like [`SegmentBuilder::reserve`], but zero-fills the file. Later syncs are then faster,
     /// because they change no metadata. Calls `poll_control` before each chunk.
-    pub fn zero_fill(&self, poll_control: &dyn Fn() -> FillControl) -> io::Result<Segment> {
+    pub(crate) fn zero_fill(&self, poll_control: &dyn Fn() -> FillControl) -> io::Result<Segment> {
         self.create(None, |file| {
             file.preallocate(self.header.bytes)?;
             let temp_path = path(self.dir, self.header.segment, NEW);
@@ -238,7 +238,7 @@ impl SegmentBuilder<'_> {
 
     /// Writes `bytes`, the leading pages of the segment, to a new file and renames it over the old
     /// one. Synced data is never overwritten.
-    pub fn rewrite(&self, bytes: &[u8]) -> io::Result<Segment> {
+    pub(crate) fn rewrite(&self, bytes: &[u8]) -> io::Result<Segment> {
         let temp_path = path(self.dir, self.header.segment, NEW);
         let mut is_created = false;
         let written = self.disk.open(&temp_path, OpenMode::Create).and_then(|file| {
@@ -271,7 +271,7 @@ impl SegmentBuilder<'_> {
     }
 
     /// Turns a spare file into this segment. Its size must match the header.
-    pub fn recycle(&self, spare: &Path) -> io::Result<Segment> {
+    pub(crate) fn recycle(&self, spare: &Path) -> io::Result<Segment> {
         debug_assert!(
             spare.extension().is_some_and(|extension| extension == SPARE),
             "a live segment is never recycled"

@@ -19,14 +19,14 @@ pub(super) struct SegmentBuf {
 
 impl SegmentBuf {
     /// Creates a zeroed buffer. Its pages use no memory until they are written.
-    pub fn zeroed(len: usize) -> io::Result<Self> {
+    pub(crate) fn zeroed(len: usize) -> io::Result<Self> {
         let memory = if len > 0 { Some(MmapMut::map_anon(len)?) } else { None };
         Ok(Self { memory, len })
     }
 
     /// Resizes the buffer to `len` bytes, reusing the mapping if it is large enough. The contents
     /// are unspecified, so the caller must overwrite them.
-    pub fn reuse(self, len: usize) -> io::Result<Self> {
+    pub(crate) fn reuse(self, len: usize) -> io::Result<Self> {
         match self.memory {
             Some(memory) if memory.len() >= len => Ok(Self { memory: Some(memory), len }),
             _ => Self::zeroed(len),
@@ -34,14 +34,14 @@ impl SegmentBuf {
     }
 
     /// Appends `bytes`, which must fit within the capacity.
-    pub fn extend_from_slice(&mut self, bytes: &[u8]) {
+    pub(crate) fn extend_from_slice(&mut self, bytes: &[u8]) {
         let end = self.len;
         self.len += bytes.len();
         self[end..].copy_from_slice(bytes);
     }
 
     /// Shortens the buffer to at most `len` bytes.
-    pub fn truncate(&mut self, len: usize) {
+    pub(crate) fn truncate(&mut self, len: usize) {
         self.len = self.len.min(len);
     }
 }

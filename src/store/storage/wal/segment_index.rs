@@ -67,14 +67,14 @@ pub(super) enum IndexOp {
 
 impl SegmentIndexBuilder {
     /// Starts the index of a segment with this header and start state.
-    pub fn new(header: &SegmentHeader, start: &StreamState) -> Self {
+    pub(crate) fn new(header: &SegmentHeader, start: &StreamState) -> Self {
         let mut builder = Self { offset: FIRST_OFFSET, ..Self::default() };
         builder.put_varints([FORMAT, header.segment.into(), header.epoch, start.previous_end.0, start.next_index]);
         builder
     }
 
     /// Adds the segment's next record.
-    pub fn add(&mut self, record: &Record<'_>, position: Position) {
+    pub(crate) fn add(&mut self, record: &Record<'_>, position: Position) {
         match record.kind {
             Kind::Entry => {
                 if std::mem::replace(&mut self.term, record.term) != record.term {
@@ -91,7 +91,7 @@ impl SegmentIndexBuilder {
 
     /// Writes the index file. The segment must be complete, with all records up to `end` durable at
     /// their final offsets. A failure only slows down the next start.
-    pub fn write(mut self, disk: &dyn Disk, segment: &Segment, end: Position) {
+    pub(crate) fn write(mut self, disk: &dyn Disk, segment: &Segment, end: Position) {
         self.put_varints([END, end.0]);
         let crc = crc32fast::hash(&self.bytes);
         self.bytes.extend_from_slice(&crc.to_le_bytes());
@@ -115,7 +115,7 @@ impl SegmentIndexBuilder {
 impl SegmentIndex {
     /// Reads the index of `segment`. Returns `None` if it is missing, corrupt or belongs to another
     /// segment or epoch.
-    pub fn read(disk: &dyn Disk, segment: &Segment) -> Option<Self> {
+    pub(crate) fn read(disk: &dyn Disk, segment: &Segment) -> Option<Self> {
         let bytes = fs::read(disk, &segment.path.with_extension(SEGMENT_INDEX)).ok()?;
         let (bytes, crc) = bytes.split_last_chunk::<CRC_BYTES>()?;
         (crc32fast::hash(bytes) == u32::from_le_bytes(*crc)).then(|| Self::decode(bytes, &segment.header))?

@@ -46,7 +46,7 @@ impl Watermark {
     /// # Errors
     /// Fails only on a transient error, such as too many open files, which must not disable the
     /// check.
-    pub fn read(disk: &dyn Disk, path: &Path) -> io::Result<Option<Self>> {
+    pub(crate) fn read(disk: &dyn Disk, path: &Path) -> io::Result<Option<Self>> {
         let mut bytes = [0; FILE_BYTES];
         match disk.open(path, OpenMode::Read).and_then(|file| file.read_at(0, &mut bytes)) {
             Ok(_) => Ok(Self::decode(&bytes)),
@@ -93,13 +93,13 @@ pub(super) struct WatermarkFile {
 
 impl WatermarkFile {
     /// Creates a handle. The first [`WatermarkFile::advance`] opens the file.
-    pub fn new(disk: Arc<dyn Disk>, path: PathBuf) -> Self {
+    pub(crate) fn new(disk: Arc<dyn Disk>, path: PathBuf) -> Self {
         Self { disk, path, file: None }
     }
 
     /// Records a durable position. A failure, as on a full disk, does not fail the WAL: the old
     /// content is still a lower bound, and the next call tries again.
-    pub fn advance(&mut self, watermark: Watermark) -> io::Result<()> {
+    pub(crate) fn advance(&mut self, watermark: Watermark) -> io::Result<()> {
         self.write(watermark).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", self.path.display())))
     }
 

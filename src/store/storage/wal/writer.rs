@@ -125,7 +125,12 @@ pub(super) struct Writer {
 impl Writer {
     /// Creates a writer that resumes at the repaired `tail`, and updates the watermark. Fails if
     /// the preallocation thread cannot be started.
-    pub fn new(disk: Arc<dyn Disk>, tail: ResumeState, shared: Arc<Shared>, options: WalOptions) -> io::Result<Self> {
+    pub(crate) fn new(
+        disk: Arc<dyn Disk>,
+        tail: ResumeState,
+        shared: Arc<Shared>,
+        options: WalOptions,
+    ) -> io::Result<Self> {
         let preallocator = Preallocator::start(disk.clone(), tail.inventory, options.preallocate)?;
         let direct_file = open_direct(&*disk, &tail.segment, &options);
         let key = options.cipher.as_ref().and_then(Cipher::current);
@@ -162,7 +167,7 @@ impl Writer {
     }
 
     /// Runs until the WAL is closed or the disk fails.
-    pub async fn run(mut self) {
+    pub(crate) async fn run(mut self) {
         self.retire();
         loop {
             let work = self.next_work().await;

@@ -14,7 +14,7 @@ use crate::args::{Command, CommandError, Matches, exit};
 use crate::common::{KEY_FILE, KMS};
 
 /// The `drill` command.
-pub const COMMAND: Command = Command {
+pub(crate) const COMMAND: Command = Command {
     name: "drill",
     usage: "--from LOCATION",
     short: "Restore the latest state in memory and compare hashes",
@@ -31,7 +31,7 @@ encrypted backup stays encrypted there.",
 };
 
 /// Runs the command.
-pub fn run(matches: &Matches) -> Result<String, CommandError> {
+pub(crate) fn run(matches: &Matches) -> Result<String, CommandError> {
     let (backup_store, catalog) = open(matches)?;
     let (restored, comparison) = restore_and_compare(&*backup_store, &catalog).map_err(CommandError::Failed)?;
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new());

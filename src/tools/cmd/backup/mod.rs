@@ -24,7 +24,7 @@ use crate::files::staged_file::{StagedFile, ensure_absent};
 use crate::snapshot::restore;
 
 /// The `backup` command group.
-pub const GROUP: Command = Command {
+pub(crate) const GROUP: Command = Command {
     name: "backup",
     usage: "COMMAND --from LOCATION",
     long: "Manages the backups created with --backup-dir or --backup-url. The cluster need not be running.

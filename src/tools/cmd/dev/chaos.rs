@@ -21,7 +21,7 @@ type Request = (&'static str, Value);
 
 /// One request of a schedule.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Step {
+pub(crate) struct Step {
     /// The time since the start of the round, not counting the time that requests take.
     pub at: Duration,
     pub path: &'static str,
@@ -37,7 +37,7 @@ impl fmt::Display for Step {
 
 /// One round of faults.
 #[derive(Debug)]
-pub struct Schedule {
+pub(crate) struct Schedule {
     pub seed: u64,
     pub steps: Vec<Step>,
     size: usize,
@@ -46,7 +46,7 @@ pub struct Schedule {
 
 impl Schedule {
     /// Draws the schedule for a cluster of `size` members, with `interval` between faults.
-    pub fn new(seed: u64, size: usize, interval: Duration) -> Self {
+    pub(crate) fn new(seed: u64, size: usize, interval: Duration) -> Self {
         let mut random = Random { seed, draws: 0 };
         let mut faults = draw_faults(&mut random, size);
         let (mut steps, mut at) = (Vec::new(), Duration::ZERO);
@@ -63,7 +63,7 @@ impl Schedule {
     }
 
     /// Returns the schedule as JSON. The seed is a string, because it may exceed 53 bits.
-    pub fn to_json(&self) -> Value {
+    pub(crate) fn to_json(&self) -> Value {
         let step = |step: &Step| json!({ "at_seconds": step.at.as_secs_f64(), "path": step.path, "body": step.body });
         json!({ "seed": self.seed.to_string(), "schedule": self.steps.iter().map(step).collect::<Vec<_>>() })
     }

@@ -12,7 +12,7 @@ use serde_json::Value;
 const DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// The routes, for the error that an unknown route returns.
-pub const PATHS: &str = "/lose-responses, /disconnect-watches, /compact-watches, /expire-leases, /expire-tokens, \
+pub(crate) const PATHS: &str = "/lose-responses, /disconnect-watches, /compact-watches, /expire-leases, /expire-tokens, \
                          /change-leader, /slow-disk, /slow-responses, /fill-disk, /free-disk, /clear";
 
 /// The members that a request names. `None` selects all.
@@ -20,7 +20,7 @@ type Targets = Option<Vec<usize>>;
 
 /// A parsed request.
 #[derive(Debug, PartialEq)]
-pub enum ClientFault {
+pub(crate) enum ClientFault {
     LoseResponses(u64),
     DisconnectWatches,
     CompactWatches,
@@ -37,14 +37,14 @@ pub enum ClientFault {
 /// A member's number or a list of numbers, in a request body.
 #[derive(Deserialize)]
 #[serde(untagged)]
-pub enum MemberNumbers {
+pub(crate) enum MemberNumbers {
     One(usize),
     Several(Vec<usize>),
 }
 
 impl MemberNumbers {
     /// Returns the numbers.
-    pub fn into_vec(self) -> Vec<usize> {
+    pub(crate) fn into_vec(self) -> Vec<usize> {
         match self {
             Self::One(number) => vec![number],
             Self::Several(numbers) => numbers,
@@ -62,7 +62,7 @@ struct Delay {
 
 impl ClientFault {
     /// Parses a POST request. Returns `None` for an unknown path. The error describes a valid body.
-    pub fn parse(path: &str, body: &[u8]) -> Option<Result<Self, &'static str>> {
+    pub(crate) fn parse(path: &str, body: &[u8]) -> Option<Result<Self, &'static str>> {
         let without_body = |fault: Self| optional::<()>(body, "empty").map(|_| fault);
         let targets = || {
             optional(body, "a member's number, a list such as [0,1], or empty for all members")
@@ -86,7 +86,7 @@ impl ClientFault {
     }
 
     /// Returns the members that the request names.
-    pub fn members(&self) -> Vec<usize> {
+    pub(crate) fn members(&self) -> Vec<usize> {
         match self {
             Self::ChangeLeader(number) => number.as_slice().to_vec(),
             Self::SlowDisk(targets, _)
@@ -103,7 +103,7 @@ impl ClientFault {
     }
 
     /// Applies the request, whose members must exist. After a leader change, returns the leader.
-    pub async fn apply(self, cluster: &Cluster) -> Result<Option<usize>, FaultError> {
+    pub(crate) async fn apply(self, cluster: &Cluster) -> Result<Option<usize>, FaultError> {
         let each = |targets: Targets| targets.unwrap_or_else(|| (0..cluster.size()).collect()).into_iter();
         match self {
             Self::LoseResponses(count) => cluster.lose_responses(count),

@@ -52,23 +52,28 @@ const PATHS: &str = "GET /state and /leader; POST /kill, /stop, /restart, /pause
                      [[0],[1,2]], /cut with [from,to], /heal";
 
 /// The HTTP server for fault injection.
-pub struct ControlServer(TcpListener);
+pub(crate) struct ControlServer(TcpListener);
 
 impl ControlServer {
     /// Binds a free loopback port.
-    pub async fn listen() -> io::Result<Self> {
+    pub(crate) async fn listen() -> io::Result<Self> {
         TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map(Self)
     }
 
     /// Returns the base URL, without a trailing slash.
-    pub fn url(&self) -> io::Result<String> {
+    pub(crate) fn url(&self) -> io::Result<String> {
         Ok(format!("http://{}", self.0.local_addr()?))
     }
 
     /// Applies requests to the cluster until a member fails unexpectedly, and returns the reason.
     /// If `stats` is set, responses include the demo writer's counters. If `chaos` is set, its
     /// requests are applied too.
-    pub async fn serve(self, cluster: &mut Cluster, stats: Option<&WriteStats>, chaos: Option<&Schedule>) -> String {
+    pub(crate) async fn serve(
+        self,
+        cluster: &mut Cluster,
+        stats: Option<&WriteStats>,
+        chaos: Option<&Schedule>,
+    ) -> String {
         let (actions, mut receiver) = mpsc::channel(CONNECTIONS_MAX);
         let mut tasks = JoinSet::new();
         let chaos_steps = Arc::new(AtomicU64::new(0));

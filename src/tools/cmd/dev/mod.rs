@@ -47,7 +47,7 @@ const OWN_FLAGS: [&str; 4] = ["members", "ui", "chaos", "chaos-interval"];
 const UNKNOWN_FLAG: &str = "flag provided but not defined: -";
 
 /// The `dev` command.
-pub const COMMAND: Command = Command {
+pub(crate) const COMMAND: Command = Command {
     name: "dev",
     usage: "[--members N] [--ui] [--chaos SEED]",
     long: "Runs a local cluster for development and tests: in memory, on free ports, until the parent process
@@ -87,7 +87,7 @@ const PER_MEMBER_FLAGS: [&str; 7] = [
 /// Data is persisted only with `--data-dir`, ports are ephemeral unless specified, and the
 /// environment is ignored. Prints one line of JSON to stdout, with the client endpoints and the
 /// control URL.
-pub fn run(mut args: Vec<OsString>) -> ExitCode {
+pub(crate) fn run(mut args: Vec<OsString>) -> ExitCode {
     let is_demo = take_ui(&mut args);
     let size = match take_members(&mut args, if is_demo { DEMO_MEMBERS } else { 1 }) {
         Ok(size) => size,

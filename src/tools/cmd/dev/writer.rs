@@ -18,7 +18,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Counters of write outcomes.
 #[derive(Debug, Default)]
-pub struct WriteStats {
+pub(crate) struct WriteStats {
     /// Writes that a member acknowledged.
     pub acknowledged: AtomicU64,
     /// Acknowledged writes that were missing when read back. Always 0 for a correct store.
@@ -29,7 +29,7 @@ pub struct WriteStats {
 
 impl WriteStats {
     /// Returns the counters in the format of the control API.
-    pub fn to_json(&self) -> serde_json::Value {
+    pub(crate) fn to_json(&self) -> serde_json::Value {
         serde_json::json!({
             "acknowledged": self.acknowledged.load(Relaxed),
             "lost": self.lost.load(Relaxed),
@@ -39,7 +39,7 @@ impl WriteStats {
 }
 
 /// Writes new keys under `demo/` forever, and deletes each key after reading it back.
-pub async fn run(client: Client, stats: Arc<WriteStats>) {
+pub(crate) async fn run(client: Client, stats: Arc<WriteStats>) {
     let client = client.with_timeout(REQUEST_TIMEOUT);
     let mut unverified = VecDeque::new();
     for number in 1..=u64::MAX {

@@ -39,7 +39,7 @@ use crate::proxy::upstream::Upstream;
 use namespace::Namespace;
 
 /// The `grpc-proxy` command.
-pub const COMMAND: Command = Command {
+pub(crate) const COMMAND: Command = Command {
     name: "grpc-proxy",
     usage: "start --endpoints LIST [--listen-addr ADDRESS]",
     long: "Forwards gRPC requests to the members of a cluster.
@@ -55,7 +55,7 @@ const NO_EFFECT: &str = "Accepted for compatibility; has no effect.";
 const UNSUPPORTED: &str = "Not supported: this proxy only forwards requests.";
 
 /// The flags of `etcd grpc-proxy start`.
-pub const FLAGS: &[Flag] = &[
+pub(crate) const FLAGS: &[Flag] = &[
     option("endpoints", "LIST", "Comma-separated client endpoints of the members. Default: 127.0.0.1:2379"),
     option(
         "endpoints-auto-sync-interval",
@@ -147,7 +147,7 @@ struct Scope {
 }
 
 /// Runs the proxy until it receives a shutdown signal.
-pub fn run(matches: &Matches) -> Result<ExitCode, String> {
+pub(crate) fn run(matches: &Matches) -> Result<ExitCode, String> {
     if let Some(unsupported) = FLAGS.iter().find(|flag| flag.help == UNSUPPORTED && matches.value(flag.name).is_some())
     {
         return Err(format!("--{} is not supported: this proxy only forwards requests", unsupported.name));

@@ -22,19 +22,19 @@ const FRAME_HEADER_BYTES: usize = 5;
 
 /// A key prefix. An empty prefix disables rewriting.
 #[derive(Clone, Debug, Default)]
-pub struct Namespace(Bytes);
+pub(crate) struct Namespace(Bytes);
 
 /// Decodes a message, rewrites its keys and encodes it again.
-pub type RewriteFn = fn(&Namespace, Bytes) -> Result<Vec<u8>, DecodeError>;
+pub(crate) type RewriteFn = fn(&Namespace, Bytes) -> Result<Vec<u8>, DecodeError>;
 
 impl Namespace {
     /// Creates the namespace for `prefix`.
-    pub fn new(prefix: &str) -> Self {
+    pub(crate) fn new(prefix: &str) -> Self {
         Self(Bytes::copy_from_slice(prefix.as_bytes()))
     }
 
     /// Returns `true` without a prefix: clients then see all keys.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
@@ -42,7 +42,7 @@ impl Namespace {
     ///
     /// etcd's proxy leaves out locks and elections. They would then read and delete keys outside
     /// the namespace, and not exclude a client library's lock of the same name.
-    pub fn rewriters(&self, path: &str) -> Option<(RewriteFn, RewriteFn)> {
+    pub(crate) fn rewriters(&self, path: &str) -> Option<(RewriteFn, RewriteFn)> {
         match path {
             _ if self.0.is_empty() => None,
             "/etcdserverpb.KV/Range" => Some(rewriter_pair::<pb::RangeRequest, pb::RangeResponse>()),
@@ -70,7 +70,7 @@ impl Namespace {
 
     /// Wraps a body so that each message is rewritten. A message larger than `message_bytes_max`
     /// fails the stream.
-    pub fn rewrite_body(
+    pub(crate) fn rewrite_body(
         &self,
         headers: &mut HeaderMap,
         body: Body,

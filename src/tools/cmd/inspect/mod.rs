@@ -1,7 +1,7 @@
 //! `kelson inspect`: summarizes the data directory of a stopped member. The `running` submodule
 //! handles running members.
 
-pub mod running;
+pub(crate) mod running;
 
 use std::ffi::OsString;
 use std::fmt::Write;
@@ -18,7 +18,7 @@ use crate::common::{KEY_FILE, KMS, WRITE_OUT, encryption, is_json, json_line};
 use crate::connect::settings::CLIENT_ROOT;
 
 /// The `inspect` command.
-pub const COMMAND: Command = Command {
+pub(crate) const COMMAND: Command = Command {
     name: "inspect",
     usage: "DIRECTORY [--prefix PREFIX] [--depth N]\nURL",
     long: "Summarizes the data directory of a stopped kelson or etcd member. Nothing is written to the
@@ -47,7 +47,7 @@ const FLAGS: &[Flag] = &[
 const LINES_MAX: usize = 30;
 
 /// Runs the command.
-pub fn run(args: Vec<OsString>) -> ExitCode {
+pub(crate) fn run(args: Vec<OsString>) -> ExitCode {
     match running::has_endpoints(&args) {
         true => native::run(&[&CLIENT_ROOT, &running::COMMAND], args),
         false => native::run(&[&native::ROOT, &COMMAND], args),

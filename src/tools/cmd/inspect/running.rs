@@ -13,7 +13,7 @@ use crate::cluster_status::Poller;
 use crate::common::json_line;
 
 /// The form of `inspect` that takes URLs.
-pub const COMMAND: Command = Command {
+pub(crate) const COMMAND: Command = Command {
     name: "inspect",
     usage: "[URL ...]",
     short: "Shows the memory usage of running members",
@@ -26,7 +26,7 @@ pub const COMMAND: Command = Command {
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns true if the arguments name endpoints rather than a data directory.
-pub fn has_endpoints(args: &[OsString]) -> bool {
+pub(crate) fn has_endpoints(args: &[OsString]) -> bool {
     let words: Vec<_> = args.iter().map(|arg| arg.to_string_lossy()).collect();
     words.iter().enumerate().any(|(index, word)| {
         // The value of `--prefix` may itself look like a URL.

@@ -31,7 +31,7 @@ type Responses = Vec<(Connection, MemberStatus)>;
 
 /// The endpoints of a cluster. There is at least one.
 #[derive(Clone)]
-pub struct Cluster {
+pub(crate) struct Cluster {
     pool: Arc<Pool<Member>>,
     tally: Arc<Tally>,
 }
@@ -46,37 +46,37 @@ impl fmt::Display for Cluster {
 
 impl Cluster {
     /// Creates a cluster without connecting to it.
-    pub fn new(members: Vec<Source>) -> Self {
+    pub(crate) fn new(members: Vec<Source>) -> Self {
         let tally = Arc::<Tally>::default();
         let pool = Pool::new(members.into_iter().map(|source| Member { source, tally: tally.clone() }));
         Self { pool: Arc::new(pool), tally }
     }
 
     /// Returns the members in the order given.
-    pub fn members(&self) -> Arc<Vec<Arc<Member>>> {
+    pub(crate) fn members(&self) -> Arc<Vec<Arc<Member>>> {
         self.pool.endpoints()
     }
 
     /// Returns the count of this process's calls to the cluster.
-    pub fn tally(&self) -> &Arc<Tally> {
+    pub(crate) fn tally(&self) -> &Arc<Tally> {
         &self.tally
     }
 
     /// Returns the endpoints as the user typed them.
-    pub fn endpoints(&self) -> Vec<String> {
+    pub(crate) fn endpoints(&self) -> Vec<String> {
         self.members().iter().map(|member| member.endpoint.clone()).collect()
     }
 
     /// Connects to a member that has a quorum. Prefers the leader, which the others would have to
     /// ask about every lease.
-    pub async fn connect(&self) -> Result<Connection> {
+    pub(crate) async fn connect(&self) -> Result<Connection> {
         let mut members = self.survey(LEADER_GRACE).await?;
         let leader = members.iter().position(|(_, status)| status.is_leader());
         Ok(members.swap_remove(leader.unwrap_or(0)).0)
     }
 
     /// Returns when a member stops responding or a new term begins, as happens during a restore.
-    pub async fn wait_for_outage(self) {
+    pub(crate) async fn wait_for_outage(self) {
         let Ok(member) = self.connect().await else { return };
         let Ok(first) = member.status().await else { return };
         while member.status().await.is_ok_and(|status| status.response.raft_term == first.response.raft_term) {
@@ -86,14 +86,14 @@ impl Cluster {
 
     /// Connects to every member that has a quorum and responds within `grace` of the first one.
     /// Returns at least one, in the order of the endpoints.
-    pub async fn survey(&self, grace: Duration) -> Result<Responses> {
+    pub(crate) async fn survey(&self, grace: Duration) -> Result<Responses> {
         Ok(self.probe_all(grace).await?.found)
     }
 
     /// Like [`Cluster::survey`], but if only an etcd leader responds, it waits for the members that
     /// are silent rather than down. etcd continues a hash after its call is cancelled, so they may
     /// be busy with the previous comparison.
-    pub async fn survey_for_hash(&self, grace: Duration) -> Result<Responses> {
+    pub(crate) async fn survey_for_hash(&self, grace: Duration) -> Result<Responses> {
         let clock = Clock::system();
         let deadline = clock.now() + HASHING_FOLLOWER_TIMEOUT;
         let mut has_reported = false;
@@ -134,13 +134,13 @@ async fn probe(member: Arc<Member>) -> Result<(Connection, MemberStatus)> {
 }
 
 /// Sends a GET request to a member's client URL.
-pub async fn http_get(member: &Source, path: &str) -> Result<http::Response<Bytes>, String> {
+pub(crate) async fn http_get(member: &Source, path: &str) -> Result<http::Response<Bytes>, String> {
     let response = tokio::time::timeout(SCRAPE_TIMEOUT, member.remote().http_get(path)).await;
     response.map_err(|_| format!("no response after {SCRAPE_TIMEOUT:?}"))?.map_err(|error| root_cause(&*error))
 }
 
 /// Reads a member's `/metrics`.
-pub async fn scrape(member: &Source) -> Result<Scrape, String> {
+pub(crate) async fn scrape(member: &Source) -> Result<Scrape, String> {
     let response = http_get(member, "/metrics").await?;
     match response.status().is_success() {
         true => Ok(Scrape::parse(&String::from_utf8_lossy(response.body()))),
@@ -162,7 +162,7 @@ impl Witness for Connection {
 }
 
 /// Fails if both connections lead to one cluster.
-pub async fn require_distinct(source: &Connection, target: &Connection) -> Result<()> {
+pub(crate) async fn require_distinct(source: &Connection, target: &Connection) -> Result<()> {
     if !is_same_cluster(source, target).await? {
         return Ok(());
     }
@@ -175,6 +175,6 @@ pub async fn require_distinct(source: &Connection, target: &Connection) -> Resul
 }
 
 /// Returns the cluster's members, even through a proxy that advertises itself.
-pub async fn member_list(member: &Connection) -> Result<Vec<pb::Member>> {
+pub(crate) async fn member_list(member: &Connection) -> Result<Vec<pb::Member>> {
     Ok(member.call(member.session.real_members()).await?.members)
 }

@@ -32,7 +32,7 @@ use crate::common::describe_bump;
 const PROGRESS_FILE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A standby data directory.
-pub struct Directory {
+pub(crate) struct Directory {
     standby: Standby,
     path: PathBuf,
     fencing: Fencing,
@@ -45,7 +45,7 @@ pub struct Directory {
 
 impl Directory {
     /// Opens or creates the directory of the member that `config` describes.
-    pub fn new(config: &Config, given: GivenFlags, fencing: Fencing, in_clear: bool) -> Result<Self> {
+    pub(crate) fn new(config: &Config, given: GivenFlags, fencing: Fencing, in_clear: bool) -> Result<Self> {
         let standby = Standby::open(config, given)?;
         Ok(Self {
             needs_snapshot: standby.state().is_none(),
@@ -59,7 +59,7 @@ impl Directory {
     }
 
     /// Returns the figures that the last run left.
-    pub fn saved_progress(&self) -> Progress {
+    pub(crate) fn saved_progress(&self) -> Progress {
         self.standby.load_progress().map_or_else(Progress::default, |saved| Progress {
             revision: self.revision(),
             source_revision: saved.revision,
@@ -69,7 +69,7 @@ impl Directory {
     }
 
     /// Makes the directory ready for a member, and returns the summary.
-    pub fn finish(self, finished: &Finished) -> Result<String> {
+    pub(crate) fn finish(self, finished: &Finished) -> Result<String> {
         let auth = self.store().auth().load();
         let inherited = match auth.is_enabled() && auth.role(LOCKOUT_ROLE).is_some() {
             true => "The snapshot was taken after an earlier --fence, so the new member also needs --unfreeze.\n",
@@ -86,7 +86,7 @@ impl Directory {
     }
 
     /// `--without-source`: makes the directory ready with the data that it has.
-    pub fn finish_without_source(mut self) -> Result<String> {
+    pub(crate) fn finish_without_source(mut self) -> Result<String> {
         let has_data = |store: &Store| {
             store.revision() > 1
                 || store.lease_count() > 0

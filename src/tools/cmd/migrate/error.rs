@@ -3,11 +3,11 @@
 use kelson_server::bootstrap;
 
 /// The result of a step of a migration.
-pub type Result<T, E = Error> = std::result::Result<T, E>;
+pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// The reason why a step failed.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub(crate) enum Error {
     /// A member is unreachable or rejected a request. The caller reconnects.
     #[error("{0}")]
     Unavailable(String),
@@ -24,7 +24,7 @@ pub enum Error {
 
 impl Error {
     /// Combines the failures of all endpoints of a cluster.
-    pub fn all_unavailable(failures: Vec<Self>) -> Self {
+    pub(crate) fn all_unavailable(failures: Vec<Self>) -> Self {
         Self::Unavailable(failures.iter().map(Self::to_string).collect::<Vec<_>>().join("; "))
     }
 }

@@ -27,25 +27,26 @@ use super::error::{Error, Result};
 use crate::common::describe_bump;
 
 /// The owner of the freeze of `--finish`. Each attempt to switch has an owner of its own.
-pub const FINISH_OWNER: u32 = 0;
+pub(crate) const FINISH_OWNER: u32 = 0;
 /// A role without permissions that tells a lockout from the cluster's own authentication.
-pub const LOCKOUT_ROLE: &str = "kelson-migrate-lockout";
+pub(crate) const LOCKOUT_ROLE: &str = "kelson-migrate-lockout";
 /// The error for a lockout without the credentials that it needs.
-pub const NEEDS_ROOT: &str = "--fence requires --user root:PASSWORD, the account that it creates to lock clients out";
+pub(crate) const NEEDS_ROOT: &str =
+    "--fence requires --user root:PASSWORD, the account that it creates to lock clients out";
 /// Time for which a check waits for the slower members.
 const MEMBER_GRACE: Duration = Duration::from_secs(1);
 /// Time in which a migration that reaches its source reports to its replica, with a margin.
 const REPORT_WAIT: Duration = Duration::from_secs(2);
 
 /// Freezes a cluster. Its revision is final when the call returns.
-pub async fn freeze(member: &Connection, owner: u32) -> Result<()> {
+pub(crate) async fn freeze(member: &Connection, owner: u32) -> Result<()> {
     set_freeze(member, owner, AlarmAction::Activate).await?;
     require_frozen(member).await
 }
 
 /// Proves that leases cannot expire, by revoking the one lease that never exists. The alarm alone
 /// is no proof: etcd 3.4 and 3.5 stop enforcing it when a NOSPACE alarm comes or goes.
-pub async fn require_frozen(member: &Connection) -> Result<()> {
+pub(crate) async fn require_frozen(member: &Connection) -> Result<()> {
     let request = member.session.request(pb::LeaseRevokeRequest { id: 0 });
     match within(CALL_TIMEOUT, member.session.lease().lease_revoke(request)).await {
         Err(status) if status.message().contains("corrupt cluster") => Ok(()),
@@ -58,7 +59,7 @@ pub async fn require_frozen(member: &Connection) -> Result<()> {
 }
 
 /// Lifts one freeze.
-pub async fn lift_freeze(member: &Connection, owner: u32) -> Result<()> {
+pub(crate) async fn lift_freeze(member: &Connection, owner: u32) -> Result<()> {
     set_freeze(member, owner, AlarmAction::Deactivate).await
 }
 
@@ -69,7 +70,7 @@ async fn set_freeze(member: &Connection, owner: u32, action: AlarmAction) -> Res
 }
 
 /// Starts or ends replica mode on a cluster that has it. Starting needs every member.
-pub async fn set_replica(member: &mut Connection, is_replica: bool) -> Result<()> {
+pub(crate) async fn set_replica(member: &mut Connection, is_replica: bool) -> Result<()> {
     let action = if is_replica { AlarmAction::Activate } else { AlarmAction::Deactivate };
     let request = marked(member.request(pb::AlarmRequest { action: action.into(), ..Default::default() }));
     member.call(member.session.maintenance().alarm(request)).await?;
@@ -78,7 +79,7 @@ pub async fn set_replica(member: &mut Connection, is_replica: bool) -> Result<()
 }
 
 /// The part of a cluster's authentication settings that decides about a lockout.
-pub struct Access {
+pub(crate) struct Access {
     /// True if authentication is enabled.
     pub is_enabled: bool,
     /// True if there is a user other than root, who would pass a lockout.
@@ -89,7 +90,7 @@ pub struct Access {
 
 impl Access {
     /// Reads the settings.
-    pub async fn read(member: &Connection) -> Result<Self> {
+    pub(crate) async fn read(member: &Connection) -> Result<Self> {
         let mut auth = member.session.auth();
         let users = member.call(auth.user_list(member.request(pb::AuthUserListRequest {}))).await?.users;
         let roles = member.call(auth.role_list(member.request(pb::AuthRoleListRequest {}))).await?.roles;
@@ -100,18 +101,18 @@ impl Access {
     }
 
     /// Returns true if the cluster has authentication other than a lockout.
-    pub fn has_own_auth(&self) -> bool {
+    pub(crate) fn has_own_auth(&self) -> bool {
         self.is_enabled && !self.has_lockout
     }
 
     /// Returns true if a lockout keeps, or would keep, every client out.
-    pub fn allows_lockout(&self) -> bool {
+    pub(crate) fn allows_lockout(&self) -> bool {
         !self.has_users && !self.has_own_auth()
     }
 }
 
 /// Returns true if authentication is enabled, and the auth revision if the server reports it.
-pub async fn auth_state(member: &Connection) -> Result<(bool, Option<u64>)> {
+pub(crate) async fn auth_state(member: &Connection) -> Result<(bool, Option<u64>)> {
     if let Some(status) = member.auth_status().await? {
         return Ok((status.enabled, Some(status.auth_revision)));
     }
@@ -124,12 +125,12 @@ pub async fn auth_state(member: &Connection) -> Result<(bool, Option<u64>)> {
 }
 
 /// Returns true if a lockout is in force. Without a token, this appends nothing to the Raft log.
-pub async fn is_locked_out(member: &Connection) -> Result<bool> {
+pub(crate) async fn is_locked_out(member: &Connection) -> Result<bool> {
     Ok(member.session.token.is_some() && Access::read(member).await?.has_lockout)
 }
 
 /// Returns true if `cluster` is frozen or has a lockout.
-pub async fn is_closed(cluster: &Cluster) -> Result<bool> {
+pub(crate) async fn is_closed(cluster: &Cluster) -> Result<bool> {
     let member = cluster.connect().await?;
     Ok(!member.status().await?.freezes().is_empty() || is_locked_out(&member).await?)
 }
@@ -137,7 +138,7 @@ pub async fn is_closed(cluster: &Cluster) -> Result<bool> {
 /// Fails if a freeze would let any client of `cluster` change its users and roles. Under a CORRUPT
 /// alarm, etcd before 3.6 applies requests without checking permissions. A lockout does not count,
 /// because the cluster was open to every client before it.
-pub async fn require_safe_freeze(cluster: &Cluster, member: &Connection) -> Result<()> {
+pub(crate) async fn require_safe_freeze(cluster: &Cluster, member: &Connection) -> Result<()> {
     if !Access::read(member).await?.has_own_auth() {
         return Ok(());
     }
@@ -153,7 +154,7 @@ pub async fn require_safe_freeze(cluster: &Cluster, member: &Connection) -> Resu
 }
 
 /// Returns the password for a lockout.
-pub fn root_password(member: &Connection) -> Result<String> {
+pub(crate) fn root_password(member: &Connection) -> Result<String> {
     match member.member.credentials() {
         Some((ROOT, password)) => Ok(password.to_owned()),
         _ => Err(Error::Fatal(NEEDS_ROOT.to_owned())),
@@ -162,7 +163,7 @@ pub fn root_password(member: &Connection) -> Result<String> {
 
 /// Enables authentication with root as the only user, and logs in again. Returns false, and changes
 /// nothing, if the cluster has users or authentication of its own.
-pub async fn lock_out(member: &mut Connection) -> Result<bool> {
+pub(crate) async fn lock_out(member: &mut Connection) -> Result<bool> {
     let access = Access::read(member).await?;
     if access.is_enabled || !access.allows_lockout() {
         return Ok(access.allows_lockout());
@@ -188,7 +189,7 @@ pub async fn lock_out(member: &mut Connection) -> Result<bool> {
 
 /// Ends replica mode and a lockout, on a cluster that has all revisions. Returns the names of those
 /// that were in force.
-pub async fn admit_clients(member: &mut Connection) -> Result<Vec<&'static str>> {
+pub(crate) async fn admit_clients(member: &mut Connection) -> Result<Vec<&'static str>> {
     let mut removed = Vec::new();
     if member.status().await?.is_replica == Some(true) {
         set_replica(member, false).await?;
@@ -221,7 +222,7 @@ async fn promote(member: &Connection) -> Result<String> {
 
 /// `--to --finish --without-source`: promotes a replica, and removes whatever else a migration has put
 /// on it.
-pub async fn finish_without_source(cluster: &Cluster) -> Result<String> {
+pub(crate) async fn finish_without_source(cluster: &Cluster) -> Result<String> {
     if cluster.connect().await?.status().await?.is_replica != Some(true) {
         return Err(Error::Fatal(format!(
             "{cluster} is not in replica mode: unless it has been promoted already, save a snapshot of it and restore \
@@ -249,7 +250,7 @@ async fn last_report(replica: &Cluster) -> Option<i64> {
 }
 
 /// `--unfreeze`: lifts the freeze and the lockout.
-pub async fn unfreeze(cluster: &Cluster) -> Result<String> {
+pub(crate) async fn unfreeze(cluster: &Cluster) -> Result<String> {
     let member = cluster.connect().await?;
     if member.status().await?.is_replica == Some(true) {
         return Err(Error::Fatal(format!(
@@ -291,7 +292,7 @@ async fn remove_all(
 }
 
 /// Returns the sentence that tells the operator how to lift a freeze.
-pub fn removal_hint(cluster: &Cluster) -> String {
+pub(crate) fn removal_hint(cluster: &Cluster) -> String {
     let user = cluster.members()[0].credentials().map(|(name, _)| format!(" --user {}", shell_quote(name)));
     format!(
         "To lift the freeze, run this with the same TLS flags: kelson migrate --from {} --unfreeze{}",

@@ -13,7 +13,7 @@ use super::verify::Verified;
 use crate::args::print_stderr;
 
 /// A target that has everything.
-pub struct Finished {
+pub(crate) struct Finished {
     /// The final comparison.
     pub verified: Verified,
     /// The state of the source, and what the operator does about it.
@@ -22,7 +22,7 @@ pub struct Finished {
 
 /// The settings of `--finish`.
 #[derive(Clone, Copy)]
-pub struct Options {
+pub(crate) struct Options {
     /// `--fence`.
     pub locks_out: bool,
     /// `--allow-auth-bypass`.
@@ -30,7 +30,7 @@ pub struct Options {
 }
 
 /// Freezes the source, and copies the remaining writes.
-pub async fn finish<T: Target>(follower: &mut Follower<T>, options: Options) -> Result<Finished> {
+pub(crate) async fn finish<T: Target>(follower: &mut Follower<T>, options: Options) -> Result<Finished> {
     let mut may_be_frozen = false;
     let result =
         follower.run(async |follower, feed| finish_frozen(follower, feed, options, &mut may_be_frozen).await).await;
@@ -111,7 +111,7 @@ fn shows_v2_keys(status: StatusCode, body: &[u8]) -> bool {
 
 /// Fails for a cluster with v2 keys, and for one that has never been used, which is more likely a
 /// wrong address.
-pub async fn require_data(source: &Connection) -> Result<()> {
+pub(crate) async fn require_data(source: &Connection) -> Result<()> {
     reject_v2_keys(source).await?;
     let mut auth = source.session.auth();
     let has_data = source.revision().await? > 1

@@ -9,14 +9,14 @@ use crate::common::{KEY_FILE, KMS};
 use crate::connect::flags::FLAGS_WITHOUT_ENDPOINTS;
 
 /// The forms of the command.
-pub const USAGE: &str = "--from URLS --to URLS [--listen-addr ADDRESS --state-dir DIR]
+pub(crate) const USAGE: &str = "--from URLS --to URLS [--listen-addr ADDRESS --state-dir DIR]
 --state-dir DIR --status|--switch-to target|source
 --from URLS --data-dir DIR
 --to URLS|--data-dir DIR --finish --without-source
 --from URLS --unfreeze";
 
 /// The description in the help.
-pub const LONG: &str =
+pub(crate) const LONG: &str =
     "Copies a running etcd or kelson cluster while it keeps serving, and preserves revisions, versions
 and leases. The command follows writes and compactions, and compares hashes on a timer. It runs
 until stopped and resumes when restarted.
@@ -46,7 +46,8 @@ The TLS and authentication flags are those of etcdctl, apply to both clusters an
 etcdctl's environment variables. If authentication is enabled, connect as root.";
 
 /// The examples in the help.
-pub const EXAMPLE: &str = "  kelson migrate --from http://10.0.0.1:2379,http://10.0.0.2:2379 --to http://10.0.0.9:2379
+pub(crate) const EXAMPLE: &str =
+    "  kelson migrate --from http://10.0.0.1:2379,http://10.0.0.2:2379 --to http://10.0.0.9:2379
   kelson migrate --from http://10.0.0.1:2379 --to http://10.0.0.9:2379 --fence --user root:secret \\
       --listen-addr 10.0.0.5:2379 --state-dir /var/lib/kelson-migrate
   kelson migrate --state-dir /var/lib/kelson-migrate --status
@@ -57,7 +58,7 @@ pub const EXAMPLE: &str = "  kelson migrate --from http://10.0.0.1:2379,http://1
   kelson migrate --from http://10.0.0.1:2379 --unfreeze --user root:secret";
 
 /// The command's own flags.
-pub const FLAGS: &[Flag] = &[
+pub(crate) const FLAGS: &[Flag] = &[
     option("from", "URLS", "Client URLs of the source cluster."),
     option("to", "URLS", "Client URLs of a running target cluster, used instead of --data-dir."),
     option("data-dir", "DIR", "Data directory to create or resume. Default: NAME.etcd"),
@@ -161,7 +162,7 @@ const EXCLUDES: &[(&str, &[&str])] = &[
 ];
 
 /// Adds etcdctl's environment to the flags, and checks their combination.
-pub fn read(matches: &Matches) -> Result<Matches, CommandError> {
+pub(crate) fn read(matches: &Matches) -> Result<Matches, CommandError> {
     let mut flags = [FLAGS, FLAGS_WITHOUT_ENDPOINTS].concat();
     flags.retain(|flag| !NOT_IN_ENVIRONMENT.contains(&flag.name));
     let matches = matches.with_environment("ETCDCTL_", &flags, std::env::vars_os()).map_err(CommandError::Usage)?;
@@ -198,12 +199,12 @@ fn check(matches: &Matches) -> Result<(), String> {
 }
 
 /// Reads `--verify-interval`.
-pub fn verify_interval(matches: &Matches) -> Result<Duration, CommandError> {
+pub(crate) fn verify_interval(matches: &Matches) -> Result<Duration, CommandError> {
     positive_duration(matches, "verify-interval", VERIFY_INTERVAL)
 }
 
 /// Reads `--hold-timeout`.
-pub fn hold_timeout(matches: &Matches) -> Result<Duration, CommandError> {
+pub(crate) fn hold_timeout(matches: &Matches) -> Result<Duration, CommandError> {
     positive_duration(matches, "hold-timeout", HOLD_TIMEOUT)
 }
 

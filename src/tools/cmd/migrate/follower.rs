@@ -20,11 +20,11 @@ use super::verify::{self, Verified};
 use crate::args::print_stderr;
 
 /// Delay before reconnecting after a failed request.
-pub const RETRY_DELAY: Duration = Duration::from_millis(500);
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Interval between progress lines, and between repetitions of a warning.
-pub const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum lag, in revisions, at which a cutover begins.
-pub const LAG_REVISIONS_MAX: i64 = 10_000;
+pub(crate) const LAG_REVISIONS_MAX: i64 = 10_000;
 /// Interval between polls of the source's revision and compacted revision.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Limits after which watch events are applied, even if more are ready. Polls wait for a batch.
@@ -32,7 +32,7 @@ const BATCH_EVENTS_MAX: usize = 2000;
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
 /// Limits how often something is done.
-pub struct Schedule {
+pub(crate) struct Schedule {
     clock: Clock,
     interval: Duration,
     due: Duration,
@@ -40,12 +40,12 @@ pub struct Schedule {
 
 impl Schedule {
     /// Creates a schedule that is due at once.
-    pub fn every(interval: Duration) -> Self {
+    pub(crate) fn every(interval: Duration) -> Self {
         Self { clock: Clock::system(), interval, due: Duration::ZERO }
     }
 
     /// Returns true, and starts the next interval, if the current one has passed.
-    pub fn take_due(&mut self) -> bool {
+    pub(crate) fn take_due(&mut self) -> bool {
         let is_due = self.clock.now() >= self.due;
         if is_due {
             self.due = self.clock.now().saturating_add(self.interval);
@@ -60,7 +60,7 @@ impl Schedule {
 
 /// One connection's worth of replication. After an error, or after a call that takes the feed was
 /// cancelled, events may be missing from it, so the caller drops it and connects again.
-pub struct Feed {
+pub(crate) struct Feed {
     /// The member of the source that is watched.
     pub source: Connection,
     watch: Watch,
@@ -73,7 +73,7 @@ pub struct Feed {
 }
 
 /// Something for [`Follower::handle`] to do.
-pub enum Work {
+pub(crate) enum Work {
     /// The watch has responded.
     Response(Result<pb::WatchResponse, Status>),
     /// The poll timer has fired.
@@ -84,7 +84,7 @@ pub enum Work {
 
 impl Feed {
     /// Waits for work. Cancelling this call loses nothing.
-    pub async fn next(&mut self) -> Work {
+    pub(crate) async fn next(&mut self) -> Work {
         tokio::select! {
             // The watch is always ready while the target lags, so it comes last.
             biased;
@@ -99,7 +99,7 @@ impl Feed {
 }
 
 /// Keeps a target equal to a source.
-pub struct Follower<T> {
+pub(crate) struct Follower<T> {
     /// The cluster that is copied.
     pub source: Cluster,
     /// The copy.
@@ -121,7 +121,7 @@ pub struct Follower<T> {
 
 impl<T: Target> Follower<T> {
     /// Creates a follower that compares both sides every `verify_interval`.
-    pub fn new(source: Cluster, target: T, verify_interval: Duration, progress: SharedProgress) -> Self {
+    pub(crate) fn new(source: Cluster, target: T, verify_interval: Duration, progress: SharedProgress) -> Self {
         Self {
             source,
             target,
@@ -139,7 +139,7 @@ impl<T: Target> Follower<T> {
     }
 
     /// Connects and runs `job`, again after each error that a retry can fix.
-    pub async fn run<R>(&mut self, mut job: impl AsyncFnMut(&mut Self, &mut Feed) -> Result<R>) -> Result<R> {
+    pub(crate) async fn run<R>(&mut self, mut job: impl AsyncFnMut(&mut Self, &mut Feed) -> Result<R>) -> Result<R> {
         loop {
             let result = match self.connect().await {
                 Ok(mut feed) => job(self, &mut feed).await,
@@ -154,7 +154,7 @@ impl<T: Target> Follower<T> {
     }
 
     /// Reports an error that a retry can fix. Returns any other, with the operator's next step.
-    pub fn prepare_retry(&mut self, error: Error) -> Result<()> {
+    pub(crate) fn prepare_retry(&mut self, error: Error) -> Result<()> {
         match error {
             Error::Unavailable(reason) if self.keeps_retrying => {
                 if self.warnings.take_due() {
@@ -175,7 +175,7 @@ impl<T: Target> Follower<T> {
     }
 
     /// Connects to both sides and starts the watch.
-    pub async fn connect(&mut self) -> Result<Feed> {
+    pub(crate) async fn connect(&mut self) -> Result<Feed> {
         self.verified = None;
         self.keeps_retrying |= self.target.open().await? && self.resumes;
         let source = self.source.connect().await?;
@@ -190,13 +190,13 @@ impl<T: Target> Follower<T> {
     }
 
     /// Waits for the next piece of work and does it.
-    pub async fn step(&mut self, feed: &mut Feed) -> Result<()> {
+    pub(crate) async fn step(&mut self, feed: &mut Feed) -> Result<()> {
         let work = feed.next().await;
         self.handle(feed, work).await
     }
 
     /// Does one piece of work.
-    pub async fn handle(&mut self, feed: &mut Feed, work: Work) -> Result<()> {
+    pub(crate) async fn handle(&mut self, feed: &mut Feed, work: Work) -> Result<()> {
         match work {
             Work::Response(response) => self.apply(feed, response).await,
             Work::Poll => {
@@ -223,7 +223,7 @@ impl<T: Target> Follower<T> {
 
     /// Applies every revision and compaction that the source has now. It starts no comparison, so it
     /// is quick enough to run while clients wait.
-    pub async fn catch_up(&mut self, feed: &mut Feed) -> Result<()> {
+    pub(crate) async fn catch_up(&mut self, feed: &mut Feed) -> Result<()> {
         let goal = self.source_revision(feed).await?;
         while self.target.revision() < goal {
             self.apply_next(feed).await?;
@@ -236,7 +236,7 @@ impl<T: Target> Follower<T> {
 
     /// Applies batches for as long as each one reduces the lag, so that little is left to copy once
     /// clients wait. Under continuous writes the lag never reaches zero. Returns what remains.
-    pub async fn minimize_lag(&mut self, feed: &mut Feed) -> Result<i64> {
+    pub(crate) async fn minimize_lag(&mut self, feed: &mut Feed) -> Result<i64> {
         let mut previous = i64::MAX;
         loop {
             let lag = self.lag(feed).await?;
@@ -252,7 +252,7 @@ impl<T: Target> Follower<T> {
     }
 
     /// Returns the number of revisions that the target lacks.
-    pub async fn lag(&self, feed: &Feed) -> Result<i64> {
+    pub(crate) async fn lag(&self, feed: &Feed) -> Result<i64> {
         Ok(self.source_revision(feed).await? - self.target.revision())
     }
 
@@ -266,7 +266,7 @@ impl<T: Target> Follower<T> {
 
     /// Follows the source until both sides are found equal at the target's current revision or a
     /// later one. No comparison is running afterwards.
-    pub async fn verify(&mut self, feed: &mut Feed) -> Result<Verified> {
+    pub(crate) async fn verify(&mut self, feed: &mut Feed) -> Result<Verified> {
         let goal = self.target.revision();
         self.verified = None;
         loop {
@@ -373,7 +373,7 @@ impl<T: Target> Follower<T> {
 }
 
 /// Returns the error for a source that no longer has the revisions that the target lacks.
-pub fn compacted_past_target(source: &Connection, compacted: i64) -> Error {
+pub(crate) fn compacted_past_target(source: &Connection, compacted: i64) -> Error {
     Error::NeedsSnapshot(format!("{} is compacted at revision {compacted}, past the copy", source.endpoint()))
 }
 

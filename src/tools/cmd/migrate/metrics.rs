@@ -12,7 +12,7 @@ use super::progress::SharedProgress;
 use crate::proxy::listener::{self, text_response};
 
 /// Binds the address in `url`.
-pub async fn listen(url: &str) -> Result<TcpListener, String> {
+pub(crate) async fn listen(url: &str) -> Result<TcpListener, String> {
     let flag_error = |reason: &str| format!("--listen-metrics-urls {url}: {reason}");
     let address = Url::parse(url).map_err(|error| flag_error(&error))?;
     if !url.starts_with("http://") {
@@ -22,7 +22,7 @@ pub async fn listen(url: &str) -> Result<TcpListener, String> {
 }
 
 /// Responds to every request with the current figures.
-pub async fn serve(socket: TcpListener, progress: SharedProgress) {
+pub(crate) async fn serve(socket: TcpListener, progress: SharedProgress) {
     listener::serve(socket, None, Arc::new(move |_, _| future::ready(respond(&progress)).boxed())).await
 }
 

@@ -55,7 +55,7 @@ use target::Target;
 use users::Fencing;
 
 /// The `migrate` command.
-pub const COMMAND: Command = Command {
+pub(crate) const COMMAND: Command = Command {
     name: "migrate",
     usage: flags::USAGE,
     long: flags::LONG,

@@ -25,10 +25,10 @@ use crate::args::print_stderr;
 use crate::connect::source::Source;
 
 /// The bcrypt hash of each user's password; empty for a user without a password.
-pub type Passwords = BTreeMap<String, Bytes>;
+pub(crate) type Passwords = BTreeMap<String, Bytes>;
 
 /// Describes how the passwords differ, with the next step; `None` if they are the same.
-pub async fn compare(source: &Connection, target: &Connection, should_copy: bool) -> Result<Option<String>> {
+pub(crate) async fn compare(source: &Connection, target: &Connection, should_copy: bool) -> Result<Option<String>> {
     let login = source.member.credentials();
     let wanted = fetch_passwords(&source.member).await?;
     let mut names = mismatched_passwords(&wanted, &fetch_passwords(&target.member).await?, login);
@@ -58,7 +58,7 @@ pub async fn compare(source: &Connection, target: &Connection, should_copy: bool
 }
 
 /// Returns a user that can be named only by a certificate, if there is one.
-pub async fn user_without_password(member: &Connection) -> Result<Option<String>> {
+pub(crate) async fn user_without_password(member: &Connection) -> Result<Option<String>> {
     Ok(fetch_passwords(&member.member).await?.into_iter().find(|(_, hash)| hash.is_empty()).map(|(name, _)| name))
 }
 
@@ -76,7 +76,7 @@ fn mismatched_passwords(source: &Passwords, target: &Passwords, login: Option<(&
 }
 
 /// Reads the password hashes on another thread, so that the download delays no other connection.
-pub async fn fetch_passwords(source: &Source) -> Result<Passwords> {
+pub(crate) async fn fetch_passwords(source: &Source) -> Result<Passwords> {
     let (sender, receiver) = tokio::sync::oneshot::channel();
     let owned = source.clone();
     let read = move || drop(sender.send(read_passwords(&owned).map_err(|error| error.to_string())));
@@ -104,7 +104,7 @@ fn read_passwords(source: &Source) -> Result<Passwords, Box<dyn std::error::Erro
 }
 
 /// Collects the password hashes of `users`.
-pub fn by_name(users: impl IntoIterator<Item = authpb::User>) -> Passwords {
+pub(crate) fn by_name(users: impl IntoIterator<Item = authpb::User>) -> Passwords {
     users.into_iter().map(|user| (String::from_utf8_lossy(&user.name).into_owned(), user.password)).collect()
 }
 

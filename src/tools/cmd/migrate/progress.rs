@@ -6,11 +6,11 @@ use kelson_base::config::go_parse::byte_size;
 use parking_lot::Mutex;
 
 /// The follower updates the figures, and the metrics listener reads them.
-pub type SharedProgress = Arc<Mutex<Progress>>;
+pub(crate) type SharedProgress = Arc<Mutex<Progress>>;
 
 /// The latest figures. After a switch, the source is the side that serves the clients.
 #[derive(Clone, Debug, Default)]
-pub struct Progress {
+pub(crate) struct Progress {
     /// The last revision that the target has.
     pub revision: i64,
     /// The source's revision at the last contact.
@@ -33,12 +33,12 @@ pub struct Progress {
 
 impl Progress {
     /// Returns the number of revisions that the target lacks.
-    pub fn lag(&self) -> i64 {
+    pub(crate) fn lag(&self) -> i64 {
         (self.source_revision - self.revision).max(0)
     }
 
     /// Formats the progress line.
-    pub fn line(&self, source: &str) -> String {
+    pub(crate) fn line(&self, source: &str) -> String {
         let verified = match self.verified_revision {
             0 => "not verified yet".to_owned(),
             revision => format!("verified at {revision}"),
@@ -53,7 +53,7 @@ impl Progress {
     }
 
     /// Formats the metrics for Prometheus. Returns `None` while there is nothing to report.
-    pub fn metrics(&self) -> Option<String> {
+    pub(crate) fn metrics(&self) -> Option<String> {
         if self.heard_unix_seconds == 0 && self.is_switched.is_none() {
             return None;
         }

@@ -8,7 +8,7 @@ use tokio::sync::RwLock;
 
 /// A kind of call that fails or returns stale data on a side that a switch has left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Use {
+pub(crate) enum Use {
     /// A change of keys or leases.
     Write,
     /// A stream of events.
@@ -24,14 +24,14 @@ pub enum Use {
 }
 
 /// A number for each [`Use`].
-pub type Counts = [i64; Use::ALL.len()];
+pub(crate) type Counts = [i64; Use::ALL.len()];
 
 impl Use {
     /// All kinds, in the order of their indexes in [`Counts`].
-    pub const ALL: [Self; 6] = [Self::Write, Self::Watch, Self::KeepAlive, Self::Wait, Self::Read, Self::Alarm];
+    pub(crate) const ALL: [Self; 6] = [Self::Write, Self::Watch, Self::KeepAlive, Self::Wait, Self::Read, Self::Alarm];
 
     /// Classifies a gRPC method. Status calls and backups have no kind.
-    pub fn of(service: &str, method: &str) -> Option<Self> {
+    pub(crate) fn of(service: &str, method: &str) -> Option<Self> {
         Some(match method {
             _ if service.ends_with("grpc.health.v1.Health") => return None,
             "Put" | "Txn" | "DeleteRange" | "Compact" | "LeaseGrant" | "LeaseRevoke" => Self::Write,
@@ -46,14 +46,14 @@ impl Use {
     }
 
     /// Returns true if a call of this kind stays open while its client is idle.
-    pub fn stays_open(self) -> bool {
+    pub(crate) fn stays_open(self) -> bool {
         matches!(self, Self::Watch | Self::KeepAlive | Self::Wait)
     }
 }
 
 /// The calls to one cluster. A member counts a call after it starts here, and before it ends here.
 #[derive(Default)]
-pub struct Tally {
+pub(crate) struct Tally {
     started: Mutex<Counts>,
     ended: Mutex<Counts>,
     /// Shared by the forwarded writes in flight. The census takes it to read exact counts.
@@ -61,22 +61,22 @@ pub struct Tally {
 }
 
 /// A call in flight. It ends when this is dropped.
-pub struct Call(Arc<Tally>, Use);
+pub(crate) struct Call(Arc<Tally>, Use);
 
 impl Tally {
     /// Counts a call that is about to be sent.
-    pub fn start(self: &Arc<Self>, kind: Use) -> Call {
+    pub(crate) fn start(self: &Arc<Self>, kind: Use) -> Call {
         self.started.lock()[kind as usize] += 1;
         Call(self.clone(), kind)
     }
 
     /// Returns the number of calls that have started.
-    pub fn started(&self) -> Counts {
+    pub(crate) fn started(&self) -> Counts {
         *self.started.lock()
     }
 
     /// Returns the number of calls that have ended.
-    pub fn ended(&self) -> Counts {
+    pub(crate) fn ended(&self) -> Counts {
         *self.ended.lock()
     }
 }

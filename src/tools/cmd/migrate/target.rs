@@ -12,11 +12,11 @@ use super::verify::{Copies, Reader};
 
 /// TTL given to a lease that has already ended on the source. The deletion of its keys follows in
 /// the watch.
-pub const ENDED_LEASE_TTL_SECONDS: i64 = 60;
+pub(crate) const ENDED_LEASE_TTL_SECONDS: i64 = 60;
 
 /// The leases whose TTL [`Target::sync_leases`] looks up.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum LeaseCheck {
+pub(crate) enum LeaseCheck {
     /// Those that the target lacks.
     New,
     /// All, because a revoked ID can be granted again with another TTL.
@@ -29,18 +29,18 @@ pub enum LeaseCheck {
 
 impl LeaseCheck {
     /// Returns true if the TTLs of known leases are looked up too.
-    pub fn covers_all(self) -> bool {
+    pub(crate) fn covers_all(self) -> bool {
         matches!(self, Self::All | Self::FinalAll)
     }
 
     /// Returns true if the leases must be equal afterwards.
-    pub fn is_final(self) -> bool {
+    pub(crate) fn is_final(self) -> bool {
         matches!(self, Self::FinalNew | Self::FinalAll)
     }
 }
 
 /// A data directory or a running cluster that receives the source's changes.
-pub trait Target {
+pub(crate) trait Target {
     /// The next step for the operator when the target cannot be brought up to date.
     const START_OVER: &str;
     /// True if there may be no final check of the leases. All TTLs are then compared on a timer,
@@ -83,7 +83,7 @@ pub trait Target {
 }
 
 /// Returns the source's revision. Fails if it is below the target's `revision`.
-pub async fn require_not_ahead(source: &Connection, revision: i64) -> Result<i64> {
+pub(crate) async fn require_not_ahead(source: &Connection, revision: i64) -> Result<i64> {
     match source.revision().await? {
         latest if latest >= revision => Ok(latest),
         latest => Err(Error::Diverged(format!(
@@ -94,7 +94,7 @@ pub async fn require_not_ahead(source: &Connection, revision: i64) -> Result<i64
 }
 
 /// Fails if `source` encrypts its data at rest, unless `copy` does too or may be plaintext.
-pub fn require_no_leak(
+pub(crate) fn require_no_leak(
     source: impl Display,
     status: &MemberStatus,
     copy: impl Display,
@@ -110,11 +110,11 @@ pub fn require_no_leak(
 }
 
 /// Returns the revision of an event.
-pub fn revision_of(event: &mvccpb::Event) -> i64 {
+pub(crate) fn revision_of(event: &mvccpb::Event) -> i64 {
     event.kv.as_ref().map_or(0, Record::mod_revision)
 }
 
 /// Returns the size of the records in `events`.
-pub fn bytes_of(events: &[mvccpb::Event]) -> usize {
+pub(crate) fn bytes_of(events: &[mvccpb::Event]) -> usize {
     events.iter().filter_map(|event| event.kv.as_ref()).map(|record| record.as_bytes().len()).sum()
 }

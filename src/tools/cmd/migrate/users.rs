@@ -19,7 +19,7 @@ type Permission = (i32, Bytes, Bytes);
 
 /// The side that `--fence` locks clients out of.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Fencing {
+pub(crate) enum Fencing {
     /// Neither.
     Off,
     /// The source, at `--finish`.
@@ -30,7 +30,7 @@ pub enum Fencing {
 
 /// Everything that the Auth API returns.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Accounts {
+pub(crate) struct Accounts {
     /// The auth revision; `None` for etcd 3.4, which does not report it.
     pub revision: Option<u64>,
     is_enabled: bool,
@@ -41,7 +41,7 @@ pub struct Accounts {
 
 impl Accounts {
     /// Reads the accounts of a running cluster.
-    pub async fn read(member: &Connection) -> Result<Self> {
+    pub(crate) async fn read(member: &Connection) -> Result<Self> {
         let (is_enabled, revision) = fence::auth_state(member).await?;
         let mut accounts = Self { revision, is_enabled, users: BTreeMap::new(), roles: BTreeMap::new() };
         let mut auth = member.session.auth();
@@ -57,7 +57,7 @@ impl Accounts {
     }
 
     /// Lists the accounts of a local state.
-    pub fn of(auth: &Auth) -> Self {
+    pub(crate) fn of(auth: &Auth) -> Self {
         let roles_of = |name: &str| auth.user(name).into_iter().flat_map(|user| user.roles().to_vec()).collect();
         let users = auth.users().map(|name| (name.to_owned(), roles_of(name))).collect();
         let mut accounts =
@@ -76,7 +76,7 @@ impl Accounts {
     }
 
     /// Returns true if the cluster still has these accounts. It takes one call, except on etcd 3.4.
-    pub async fn are_current(&self, member: &Connection) -> Result<bool> {
+    pub(crate) async fn are_current(&self, member: &Connection) -> Result<bool> {
         Ok(match member.auth_status().await? {
             Some(status) => Some(status.auth_revision) == self.revision && status.enabled == self.is_enabled,
             None => Self::read(member).await? == *self,
@@ -84,12 +84,12 @@ impl Accounts {
     }
 
     /// Returns true if there is any user.
-    pub fn has_users(&self) -> bool {
+    pub(crate) fn has_users(&self) -> bool {
         !self.users.is_empty()
     }
 
     /// Removes from both sides what a lockout adds, because the other side is not meant to get it.
-    pub fn ignore_lockout(source: &mut Self, target: &mut Self, fencing: Fencing) {
+    pub(crate) fn ignore_lockout(source: &mut Self, target: &mut Self, fencing: Fencing) {
         let is_open = |side: &Self| !side.is_enabled || side.roles.contains_key(LOCKOUT_ROLE);
         let applies = fencing != Fencing::Off && is_open(source) && is_open(target);
         if !applies || source.users.keys().chain(target.users.keys()).any(|user| user != ROOT) {
@@ -103,7 +103,7 @@ impl Accounts {
     }
 
     /// Lists the differences between these accounts, which are the source's, and the target's.
-    pub fn differences(&self, target: &Self) -> Vec<String> {
+    pub(crate) fn differences(&self, target: &Self) -> Vec<String> {
         let mut differences = Vec::new();
         if self.is_enabled != target.is_enabled {
             let side = if self.is_enabled { "source" } else { "target" };
@@ -133,7 +133,7 @@ fn diff_entries<T: PartialEq>(
 }
 
 /// Joins the first few differences into one sentence.
-pub fn format_differences(differences: &[String]) -> String {
+pub(crate) fn format_differences(differences: &[String]) -> String {
     let (listed, rest) = differences.split_at(differences.len().min(LISTED_MAX));
     let more = if rest.is_empty() { String::new() } else { format!("; and {} more", rest.len()) };
     listed.join("; ") + &more

@@ -27,7 +27,7 @@ const MEMBER_GRACE: Duration = Duration::from_secs(2);
 const LATEST_REVISION: i64 = 0;
 
 /// Reads one copy of the data.
-pub enum Reader {
+pub(crate) enum Reader {
     /// The state of a standby directory.
     Local(Arc<View>),
     /// A member of a running cluster.
@@ -35,7 +35,7 @@ pub enum Reader {
 }
 
 /// The copies of the data that a comparison reads.
-pub struct Copies {
+pub(crate) struct Copies {
     /// There is at least one.
     pub readers: Vec<Reader>,
     /// The target's endpoints that have no reader.
@@ -44,7 +44,7 @@ pub struct Copies {
 
 /// A comparison that found both sides equal.
 #[derive(Clone)]
-pub struct Verified {
+pub(crate) struct Verified {
     /// The revision that was compared.
     pub revision: i64,
     /// The common hash; `None` if the keys were compared instead.
@@ -69,7 +69,7 @@ impl fmt::Display for Verified {
 impl Copies {
     /// Returns a reader for each member of `cluster` that responds, except for an etcd leader that
     /// has a follower. It would renew no lease while it hashes, and an expiry ruins the copy.
-    pub async fn of(cluster: Cluster) -> Result<Self> {
+    pub(crate) async fn of(cluster: Cluster) -> Result<Self> {
         let mut members = cluster.survey_for_hash(MEMBER_GRACE).await?;
         if members.iter().any(|(_, status)| !status.is_leader()) {
             members.retain(|(_, status)| !status.is_etcd_leader());
@@ -136,7 +136,12 @@ async fn scan<T>(member: &Connection, call: impl Future<Output = Result<Response
 
 /// Compares every one of `copies` with `source` at `revision`. The source was last seen compacted
 /// at `compacted`. Returns `None` if a later compaction got in the way.
-pub async fn compare(source: &Cluster, copies: Copies, revision: i64, compacted: i64) -> Result<Option<Verified>> {
+pub(crate) async fn compare(
+    source: &Cluster,
+    copies: Copies,
+    revision: i64,
+    compacted: i64,
+) -> Result<Option<Verified>> {
     let Copies { readers: copies, omitted } = copies;
     // An etcd member applies no writes while it hashes. Spare the leader, and the first endpoint,
     // to which the listener forwards.
@@ -200,7 +205,7 @@ async fn compare_keys(source: &Reader, copy: &Reader, revision: i64) -> Result<O
 }
 
 /// Checks that the source's `events`, whose revision the copy already has, match the copy.
-pub async fn check_overlap(source: &str, copy: &Reader, events: &[mvccpb::Event]) -> Result<()> {
+pub(crate) async fn check_overlap(source: &str, copy: &Reader, events: &[mvccpb::Event]) -> Result<()> {
     // Backwards, because only the last change to a key in a revision can be read.
     let mut checked = Vec::new();
     for event in events.iter().rev().take(OVERLAP_EVENTS_MAX) {

@@ -9,7 +9,7 @@ use crate::args::{Command, complete, resolve};
 use crate::{etcdctl, etcdutl};
 
 /// The `completion` command.
-pub const COMMAND: Command = Command {
+pub(crate) const COMMAND: Command = Command {
     name: "completion",
     usage: "bash|zsh|fish|powershell",
     short: "Prints a script that completes kelson's commands and flags",
@@ -22,7 +22,7 @@ pub const COMMAND: Command = Command {
 
 /// Lists the completions of the last word. `commands` has the top-level names and their summaries.
 /// If the list is empty, the shell completes a file name.
-pub fn candidates(commands: impl Iterator<Item = (&'static str, &'static str)>, words: &[OsString]) -> String {
+pub(crate) fn candidates(commands: impl Iterator<Item = (&'static str, &'static str)>, words: &[OsString]) -> String {
     let text: Vec<_> = words.iter().map(|word| word.to_str().unwrap_or_default()).collect();
     let (last, before) = text.split_last().unwrap_or((&"", &[]));
     let found = match before {

@@ -6,7 +6,7 @@ use super::help_pages;
 use crate::args::Command;
 
 /// The `man` command.
-pub const COMMAND: Command = Command {
+pub(crate) const COMMAND: Command = Command {
     name: "man",
     short: "Prints the man page, in roff format",
     example: "  kelson man | man -l -",

@@ -1,8 +1,8 @@
 //! Shell completion, the man page and the manual's command reference, all derived from the
 //! commands' definitions.
 
-pub mod completion;
-pub mod man;
+pub(crate) mod completion;
+pub(crate) mod man;
 
 use std::collections::HashMap;
 

@@ -58,7 +58,7 @@ impl Archive {
     }
 
     /// Returns the state at each of `points`, from one pass over the archive.
-    pub fn states<const N: usize>(&self, points: [RestorePoint; N]) -> Result<[Box<State>; N], ExitError> {
+    pub(crate) fn states<const N: usize>(&self, points: [RestorePoint; N]) -> Result<[Box<State>; N], ExitError> {
         let states = match self {
             Self::Backups(backups) => backups.states(&points)?,
             Self::Snapshot(state) => {
@@ -70,7 +70,12 @@ impl Archive {
     }
 
     /// Visits all archived revisions from `from`, by default the oldest, to `to`.
-    pub fn walk(&self, from: Option<RestorePoint>, to: RestorePoint, visit: Visitor<'_>) -> Result<(), ExitError> {
+    pub(crate) fn walk(
+        &self,
+        from: Option<RestorePoint>,
+        to: RestorePoint,
+        visit: Visitor<'_>,
+    ) -> Result<(), ExitError> {
         let state = match self {
             Self::Backups(backups) => return backups.walk(from, to, visit),
             Self::Snapshot(state) => state,

@@ -21,19 +21,19 @@ pub(super) struct Deletions {
 }
 
 impl Deletions {
-    pub fn after(planned_at: i64, keys: &Keys) -> Self {
+    pub(crate) fn after(planned_at: i64, keys: &Keys) -> Self {
         let events = Events::after(planned_at, keys, Some(FilterType::Noput));
         Self { events, hashes: HashSet::new(), hasher: RandomState::new() }
     }
 
     /// Collects the deletions up to `revision`.
-    pub async fn read_to(&mut self, client: &Client, revision: i64) -> Result<(), ExitError> {
+    pub(crate) async fn read_to(&mut self, client: &Client, revision: i64) -> Result<(), ExitError> {
         let Self { events, hashes, hasher } = self;
         events.read_to(client, revision, |record| insert(hashes, hasher.hash_one(record.key()))).await
     }
 
     /// Collects deletions while `work` runs, which may outlast the compaction of the plan's revision.
-    pub async fn read_during<T>(
+    pub(crate) async fn read_during<T>(
         &mut self,
         client: &Client,
         work: impl Future<Output = Result<T, ExitError>>,
@@ -46,11 +46,11 @@ impl Deletions {
         }
     }
 
-    pub fn contains(&self, key: &[u8]) -> bool {
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
         self.hashes.contains(&self.hasher.hash_one(key))
     }
 
-    pub fn remove(&mut self, key: &[u8]) {
+    pub(crate) fn remove(&mut self, key: &[u8]) {
         self.hashes.remove(&self.hasher.hash_one(key));
     }
 }

@@ -13,7 +13,7 @@ use crate::common::{KEY_FILE, KMS};
 use crate::connect::settings::Settings;
 
 /// The `diff` command.
-pub const COMMAND: Command = Command {
+pub(crate) const COMMAND: Command = Command {
     name: "diff",
     usage: "--prefix PREFIX FROM [TO]",
     long: "Shows the keys that were added, changed or deleted between two revisions of a kelson or etcd

@@ -24,7 +24,7 @@ const ETCD_WATCH_BYTES_MAX: i64 = 16 << 20;
 const ETCD_PROBES_MAX: i64 = 1_000_000;
 
 /// The `history` command.
-pub const COMMAND: Command = Command {
+pub(crate) const COMMAND: Command = Command {
     name: "history",
     usage: "KEY|--prefix PREFIX [FROM [TO]]",
     long: "Lists the versions and deletions of a key or a prefix in a kelson or etcd cluster, oldest first. The
@@ -50,7 +50,7 @@ pub(super) struct Query {
 
 impl Query {
     /// Selects all revisions that the source has.
-    pub fn all(keys: &Keys, allows_stall: bool) -> Self {
+    pub(crate) fn all(keys: &Keys, allows_stall: bool) -> Self {
         Self { keys: keys.clone(), from: None, to: RestorePoint::Newest, allows_stall }
     }
 }

@@ -61,7 +61,7 @@ pub(super) struct List {
 }
 
 impl List {
-    pub fn new(output: Output, readable: Option<Readable>, is_prefix: bool) -> Self {
+    pub(crate) fn new(output: Output, readable: Option<Readable>, is_prefix: bool) -> Self {
         Self {
             output,
             readable,
@@ -142,7 +142,7 @@ impl List {
     }
 
     /// Prints the summary.
-    pub fn finish(self, Searched { first, last, gaps }: Searched) -> Result<(), ExitError> {
+    pub(crate) fn finish(self, Searched { first, last, gaps }: Searched) -> Result<(), ExitError> {
         let Self { output, count, .. } = self;
         let is_complete = gaps.is_empty();
         output.print(

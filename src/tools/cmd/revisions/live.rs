@@ -107,7 +107,7 @@ pub(super) struct Events {
 }
 
 impl Events {
-    pub fn after(revision: i64, keys: &Keys, filter: Option<FilterType>) -> Self {
+    pub(crate) fn after(revision: i64, keys: &Keys, filter: Option<FilterType>) -> Self {
         let Keys { key, range_end } = keys.clone();
         let (filters, start_revision) = (filter.into_iter().map(Into::into).collect(), revision + 1);
         let create =
@@ -117,7 +117,7 @@ impl Events {
 
     /// Visits the record of each event up to `revision`, and possibly of later ones. An event may
     /// be repeated after a reconnection.
-    pub async fn read_to(
+    pub(crate) async fn read_to(
         &mut self,
         client: &Client,
         revision: i64,
@@ -136,7 +136,7 @@ impl Events {
     }
 
     /// Visits events until the future is dropped. A compaction does not affect a watch that keeps up.
-    pub async fn follow(
+    pub(crate) async fn follow(
         &mut self,
         client: &Client,
         mut visit: impl FnMut(&Record) -> Result<(), ExitError>,

@@ -4,8 +4,8 @@
 mod archive;
 mod backoff;
 mod deletions;
-pub mod diff;
-pub mod history;
+pub(crate) mod diff;
+pub(crate) mod history;
 mod kubernetes;
 mod list;
 mod live;
@@ -20,7 +20,7 @@ mod search;
 mod server;
 mod state;
 mod steps;
-pub mod undo;
+pub(crate) mod undo;
 mod writer;
 
 use std::os::unix::ffi::OsStringExt;

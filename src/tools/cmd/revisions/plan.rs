@@ -67,7 +67,7 @@ impl Details {
 }
 
 impl Plan {
-    pub fn is_finished(&self) -> bool {
+    pub(crate) fn is_finished(&self) -> bool {
         self.details.as_ref().is_some_and(|details| details.is_finished)
     }
 
@@ -77,7 +77,7 @@ impl Plan {
     }
 
     /// Returns the flags that select this plan on any machine.
-    pub fn flags(&self) -> String {
+    pub(crate) fn flags(&self) -> String {
         format!("--to {} --planned-at {} --apply", self.to, self.planned_at)
     }
 }
@@ -97,7 +97,13 @@ pub(super) struct Plans<'a> {
 }
 
 impl<'a> Plans<'a> {
-    pub fn new(cluster_id: u64, scope: &'a Scope, to: &str, etcd_bytes: Option<i64>, has_foreign_source: bool) -> Self {
+    pub(crate) fn new(
+        cluster_id: u64,
+        scope: &'a Scope,
+        to: &str,
+        etcd_bytes: Option<i64>,
+        has_foreign_source: bool,
+    ) -> Self {
         let keys = scope.keys();
         let mut words = vec![base64(&keys.key), base64(&keys.range_end), to.to_owned()];
         words.extend(scope.namespace.clone());
@@ -118,7 +124,7 @@ impl<'a> Plans<'a> {
     }
 
     /// Creates a plan without saving it.
-    pub fn create(&self, to: i64, planned_at: i64) -> Plan {
+    pub(crate) fn create(&self, to: i64, planned_at: i64) -> Plan {
         Plan { to, planned_at, details: Some(self.details(false)) }
     }
 
@@ -136,7 +142,7 @@ impl<'a> Plans<'a> {
     ///
     /// # Errors
     /// Fails if the plan is outdated, or if the operator seems to mean another plan.
-    pub fn select(&self, point: RestorePoint) -> Result<Option<Plan>, ExitError> {
+    pub(crate) fn select(&self, point: RestorePoint) -> Result<Option<Plan>, ExitError> {
         let own = match (self.load()?, point) {
             (Some(plan), RestorePoint::Time(millis)) if self.is_relative => check_relative(plan, millis)?,
             (Some(plan), _) if plan.is_abandoned() => return Err(outdated(&plan, "it is over a day old")),
@@ -162,7 +168,7 @@ impl<'a> Plans<'a> {
     ///
     /// # Errors
     /// Fails if that plan showed another revision, or only some of the selected keys.
-    pub fn select_explicit(&self, point: RestorePoint, planned_at: i64) -> Result<Option<Plan>, ExitError> {
+    pub(crate) fn select_explicit(&self, point: RestorePoint, planned_at: i64) -> Result<Option<Plan>, ExitError> {
         if let Some(own) = self.load()?
             && own.planned_at == planned_at
         {
@@ -201,14 +207,14 @@ impl<'a> Plans<'a> {
 
     /// Returns true if the pending plan with these revisions may have shown another cluster's values.
     /// The selection of the plan has reported a directory that cannot be read.
-    pub fn needs_source(&self, to: i64, planned_at: i64) -> bool {
+    pub(crate) fn needs_source(&self, to: i64, planned_at: i64) -> bool {
         let pending = self.pending().unwrap_or_default();
         let newest = pending.iter().rfind(|(plan, _)| plan.to == to && plan.planned_at == planned_at);
         newest.is_some_and(|(_, details)| details.has_foreign_source)
     }
 
     /// Returns the size of etcd's database at the revision `planned_at`, if a readable plan records it.
-    pub fn etcd_bytes_at(&self, planned_at: i64) -> Option<i64> {
+    pub(crate) fn etcd_bytes_at(&self, planned_at: i64) -> Option<i64> {
         let plans = self.list().ok()?.into_iter().map(|(_, plan)| plan);
         plans.filter(|plan| plan.planned_at == planned_at).filter_map(|plan| plan.details?.etcd_bytes).min()
     }
@@ -259,17 +265,17 @@ impl<'a> Plans<'a> {
         Ok(plans)
     }
 
-    pub fn save(&self, plan: &Plan) -> io::Result<()> {
+    pub(crate) fn save(&self, plan: &Plan) -> io::Result<()> {
         self.write(&self.name, plan)
     }
 
     /// Records `plan` as declined, before the operator is asked.
-    pub fn propose(&self, plan: &Plan) -> io::Result<()> {
+    pub(crate) fn propose(&self, plan: &Plan) -> io::Result<()> {
         self.write(&self.declined_name(plan), plan)
     }
 
     /// Reverses [`Plans::propose`].
-    pub fn accept(&self, plan: &Plan) -> io::Result<()> {
+    pub(crate) fn accept(&self, plan: &Plan) -> io::Result<()> {
         let Some(dir) = &self.dir else { return Ok(()) };
         unless_absent(fs::remove_file(dir.join(self.declined_name(plan)))).map(drop)
     }
@@ -280,7 +286,7 @@ impl<'a> Plans<'a> {
 
     /// Fails if the operator has declined a plan for these keys, and has not reviewed `plan` since.
     /// If `is_named`, only a refusal of `plan` itself counts.
-    pub fn check_not_declined(&self, plan: &Plan, is_named: bool) -> Result<(), ExitError> {
+    pub(crate) fn check_not_declined(&self, plan: &Plan, is_named: bool) -> Result<(), ExitError> {
         let saved = self.list().map_err(unlisted)?.into_iter().map(|(_, other)| other);
         let reviews = saved.filter(|other| (other.to, other.planned_at) == (plan.to, plan.planned_at));
         let reviews = reviews.filter_map(|other| other.details).filter(|details| details.scope.covers(self.scope));
@@ -302,7 +308,7 @@ impl<'a> Plans<'a> {
     }
 
     /// Marks `plan` as finished, under every `--to` that has selected its revision.
-    pub fn finish(&self, plan: &Plan) -> io::Result<()> {
+    pub(crate) fn finish(&self, plan: &Plan) -> io::Result<()> {
         let finished = Plan { details: Some(self.details(true)), ..*plan };
         for (name, other) in self.list()? {
             let is_same = other.to == plan.to && other.planned_at <= plan.planned_at && !other.is_finished();

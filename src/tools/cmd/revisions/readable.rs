@@ -15,7 +15,7 @@ pub(super) struct Readable(Renderer);
 
 impl Readable {
     /// Returns `None` if values are to be printed as quoted bytes.
-    pub fn new(matches: &Matches) -> Option<Self> {
+    pub(crate) fn new(matches: &Matches) -> Option<Self> {
         let is_on = match matches.is_given(READABLE.name) {
             true => matches.is_on(READABLE.name),
             false => io::stdout().is_terminal() && !matches.is_on("hex"),
@@ -24,7 +24,7 @@ impl Readable {
     }
 
     /// Formats a Kubernetes object and its lease. Returns `None` for any other value.
-    pub fn yaml(&self, record: &Record) -> Option<String> {
+    pub(crate) fn yaml(&self, record: &Record) -> Option<String> {
         let yaml = self.0.yaml(record.key(), record.value())?;
         Some(match record.lease() {
             0 => yaml,

@@ -54,12 +54,12 @@ impl Target<'_> {
 }
 
 impl Backups {
-    pub fn new(store: Arc<dyn BackupStore>, catalog: Catalog, workspace: Workspace<'static>) -> Self {
+    pub(crate) fn new(store: Arc<dyn BackupStore>, catalog: Catalog, workspace: Workspace<'static>) -> Self {
         Self { store, catalog, workspace, cache: RefCell::default() }
     }
 
     /// Returns the state at each of `points`.
-    pub fn states(&self, points: &[RestorePoint]) -> Result<Vec<State>, ExitError> {
+    pub(crate) fn states(&self, points: &[RestorePoint]) -> Result<Vec<State>, ExitError> {
         let targets = points.iter().map(|point| self.resolve(*point)).collect::<Result<Vec<_>, _>>()?;
         let mut targets: Vec<_> = targets.iter().enumerate().collect();
         targets.sort_by_key(|(_, target)| (target.revision, target.index));
@@ -81,7 +81,12 @@ impl Backups {
     }
 
     /// Visits all archived revisions from `from`, by default the oldest, to `to`.
-    pub fn walk(&self, from: Option<RestorePoint>, to: RestorePoint, visit: Visitor<'_>) -> Result<(), ExitError> {
+    pub(crate) fn walk(
+        &self,
+        from: Option<RestorePoint>,
+        to: RestorePoint,
+        visit: Visitor<'_>,
+    ) -> Result<(), ExitError> {
         let to = self.resolve(to)?;
         check_end(to.early_end_unix_millis)?;
         let mut reached = None;

@@ -20,20 +20,20 @@ pub(super) struct Report {
 }
 
 impl Report {
-    pub fn new(output: Output) -> Self {
+    pub(crate) fn new(output: Output) -> Self {
         Self { output, counts: BTreeMap::new() }
     }
 
-    pub fn has(&self, outcome: Outcome) -> bool {
+    pub(crate) fn has(&self, outcome: Outcome) -> bool {
         self.counts.contains_key(&outcome)
     }
 
-    pub fn has_writes(&self) -> bool {
+    pub(crate) fn has_writes(&self) -> bool {
         self.counts.keys().any(|outcome| outcome.is_write())
     }
 
     /// Prints an outcome. A refusal has a `reason`.
-    pub fn add(&mut self, key: &[u8], outcome: Outcome, reason: Option<&String>) -> Result<(), ExitError> {
+    pub(crate) fn add(&mut self, key: &[u8], outcome: Outcome, reason: Option<&String>) -> Result<(), ExitError> {
         *self.counts.entry(outcome).or_default() += 1;
         let (name, note) = describe(outcome);
         let mut line = json!({ "type": name, "key": base64(key) });
@@ -50,12 +50,12 @@ impl Report {
     }
 
     /// Prints the summary of a plan, and `advice` on how to apply it.
-    pub fn finish_plan(&self, advice: &str) -> Result<(), ExitError> {
+    pub(crate) fn finish_plan(&self, advice: &str) -> Result<(), ExitError> {
         self.summarize(false, "Planned", advice)
     }
 
     /// Prints the summary of the writes. Fails unless all of them were made and have stayed.
-    pub fn finish(&self) -> Result<(), ExitError> {
+    pub(crate) fn finish(&self) -> Result<(), ExitError> {
         let lost = self.count(&[Outcome::Lost]);
         self.summarize(true, if lost > 0 { "Failed" } else { "Applied" }, "")?;
         let reason = match self.count(&SKIPPED) {

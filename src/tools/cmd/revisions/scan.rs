@@ -28,7 +28,7 @@ pub(super) enum Source<'a> {
 }
 
 impl Source<'_> {
-    pub fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         match self {
             Self::Cluster(_, revision) => *revision,
             Self::Archive(state) => state.revision,
@@ -36,7 +36,7 @@ impl Source<'_> {
     }
 
     /// Returns the first record of `keys`.
-    pub async fn first(&self, keys: &Keys) -> Result<Option<Record>, ExitError> {
+    pub(crate) async fn first(&self, keys: &Keys) -> Result<Option<Record>, ExitError> {
         match self {
             Self::Cluster(..) => Scan { page_keys: 1, ..Scan::new(keys, self.clone()) }.next().await,
             Self::Archive(state) => Ok(state.page(keys, 1, PAGE_BYTES)?.0.pop()),
@@ -54,11 +54,11 @@ pub(super) struct Scan<'a> {
 }
 
 impl<'a> Scan<'a> {
-    pub fn new(keys: &Keys, source: Source<'a>) -> Self {
+    pub(crate) fn new(keys: &Keys, source: Source<'a>) -> Self {
         Self { source, rest: Some(keys.clone()), page: VecDeque::new(), page_keys: 4, has_found_keys: false }
     }
 
-    pub async fn next(&mut self) -> Result<Option<Record>, ExitError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Record>, ExitError> {
         self.peek().await?;
         Ok(self.page.pop_front())
     }
@@ -111,12 +111,12 @@ pub(super) struct Difference {
 }
 
 impl Difference {
-    pub fn key(&self) -> &[u8] {
+    pub(crate) fn key(&self) -> &[u8] {
         self.record().key()
     }
 
     /// Returns the old record, or the new one if there is none.
-    pub fn record(&self) -> &Record {
+    pub(crate) fn record(&self) -> &Record {
         self.old.as_ref().or(self.new.as_ref()).expect("a difference has at least one side")
     }
 }
@@ -130,16 +130,16 @@ pub(super) fn is_same(a: Option<&Record>, b: Option<&Record>) -> bool {
 pub(super) struct Differences<'a>([Scan<'a>; 2]);
 
 impl<'a> Differences<'a> {
-    pub fn new(keys: &Keys, old: Source<'a>, new: Source<'a>) -> Self {
+    pub(crate) fn new(keys: &Keys, old: Source<'a>, new: Source<'a>) -> Self {
         Self([old, new].map(|source| Scan::new(keys, source)))
     }
 
     /// Returns true if either state has had a key so far.
-    pub fn has_found_keys(&self) -> bool {
+    pub(crate) fn has_found_keys(&self) -> bool {
         self.0.iter().any(|scan| scan.has_found_keys)
     }
 
-    pub async fn next(&mut self) -> Result<Option<Difference>, ExitError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Difference>, ExitError> {
         let [old, new] = &mut self.0;
         loop {
             let order = match (old.peek().await?, new.peek().await?) {

@@ -25,7 +25,7 @@ pub(super) struct Scope {
 }
 
 impl Scope {
-    pub fn new(matches: &Matches) -> Result<Self, ExitError> {
+    pub(crate) fn new(matches: &Matches) -> Result<Self, ExitError> {
         let is_label =
             |name: &str| !name.is_empty() && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
         let is_prefix = matches.is_given(PREFIX.name);
@@ -49,17 +49,17 @@ impl Scope {
     }
 
     /// Returns a range that contains all selected keys.
-    pub fn keys(&self) -> Keys {
+    pub(crate) fn keys(&self) -> Keys {
         if self.is_single { Keys::single(&self.prefix) } else { Keys::starting_with(&self.prefix) }
     }
 
     /// Returns the API server's prefix, for a namespace.
-    pub fn root(&self) -> Root {
+    pub(crate) fn root(&self) -> Root {
         Root(self.prefix.clone())
     }
 
     /// Returns the key whose deletion is undone without `--to`. A prefix has none.
-    pub fn anchor(&self) -> Option<Vec<u8>> {
+    pub(crate) fn anchor(&self) -> Option<Vec<u8>> {
         match self.namespace {
             Some(_) => Some(self.namespace_key()),
             None => self.is_single.then(|| self.prefix.clone()),
@@ -81,12 +81,12 @@ impl Scope {
     }
 
     /// Returns true if every key of `other` is known to be selected.
-    pub fn covers(&self, other: &Self) -> bool {
+    pub(crate) fn covers(&self, other: &Self) -> bool {
         self == other || (self.namespace.is_none() && !self.is_single && other.prefix.starts_with(&self.prefix))
     }
 
     /// Returns true if the two can share a key, or if the name of one begins with the other's.
-    pub fn overlaps(&self, other: &Self) -> bool {
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
         let are_nested = |a: &[u8], b: &[u8]| a.starts_with(b) || b.starts_with(a);
         are_nested(&self.prefix, &other.prefix)
             && match (&self.namespace, &other.namespace) {

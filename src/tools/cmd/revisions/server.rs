@@ -25,7 +25,7 @@ pub(super) enum Server {
 }
 
 impl Server {
-    pub fn etcd_bytes(&self) -> Option<i64> {
+    pub(crate) fn etcd_bytes(&self) -> Option<i64> {
         match self {
             Self::Kelson => None,
             Self::Etcd { used_bytes } => *used_bytes,

@@ -27,7 +27,12 @@ pub(super) struct State {
 
 impl State {
     /// Returns the first records of `keys`, and true if there are more.
-    pub fn page(&self, keys: &Keys, keys_max: usize, bytes_max: usize) -> Result<(Vec<Record>, bool), ExitError> {
+    pub(crate) fn page(
+        &self,
+        keys: &Keys,
+        keys_max: usize,
+        bytes_max: usize,
+    ) -> Result<(Vec<Record>, bool), ExitError> {
         let page = self.view.page(&keys.at(self.revision), keys_max, bytes_max).map_err(failure)?;
         Ok((page.records, page.next.is_some()))
     }

@@ -48,7 +48,7 @@ pub(super) struct Reviewed {
 
 impl<'a> Steps<'a> {
     /// Returns the flags that apply or resume the plan with the same writes.
-    pub fn flags(&self) -> String {
+    pub(crate) fn flags(&self) -> String {
         let switches = [DELETE_NEW, SKIP_REFUSED].into_iter().filter(|flag| self.matches.is_on(flag.name));
         let keys = self.matches.value(API_SERVER_KEY.name).map(|names| format!(" --api-server-key {}", quote(names)));
         let options: String = switches.map(|flag| format!(" --{}", flag.name)).chain(keys).collect();
@@ -59,7 +59,7 @@ impl<'a> Steps<'a> {
     ///
     /// # Errors
     /// Fails if no key matches. Prints the refused objects and fails, unless they are to be skipped.
-    pub async fn review(&mut self) -> Result<Reviewed, ExitError> {
+    pub(crate) async fn review(&mut self) -> Result<Reviewed, ExitError> {
         let is_root = self.scope.namespace.is_some();
         let mut review = Review::new(self.client, self.source, &self.scope.prefix, is_root).await?;
         let mut overwrites = false;
@@ -89,7 +89,7 @@ impl<'a> Steps<'a> {
     }
 
     /// Prints the expected outcomes, and what the operator must do before they can be applied.
-    pub async fn print_plan(&mut self, Reviewed { objects, .. }: &Reviewed) -> Result<Report, ExitError> {
+    pub(crate) async fn print_plan(&mut self, Reviewed { objects, .. }: &Reviewed) -> Result<Report, ExitError> {
         let mut report = Report::new(self.output);
         self.pass(Some(objects), false, &mut |difference, outcome| print(&mut report, objects, difference, outcome))
             .await?;
@@ -101,7 +101,7 @@ impl<'a> Steps<'a> {
     }
 
     /// Fails unless kube-controller-manager will leave the objects alone.
-    pub async fn check(&self, Reviewed { objects, .. }: &Reviewed, server: &Server) -> Result<(), ExitError> {
+    pub(crate) async fn check(&self, Reviewed { objects, .. }: &Reviewed, server: &Server) -> Result<(), ExitError> {
         if objects.is_empty() {
             return Ok(());
         }
@@ -109,7 +109,7 @@ impl<'a> Steps<'a> {
     }
 
     /// Writes the keys, and checks that the Kubernetes objects among them stay.
-    pub async fn apply(&mut self, Reviewed { mut objects, .. }: Reviewed) -> Result<Report, ExitError> {
+    pub(crate) async fn apply(&mut self, Reviewed { mut objects, .. }: Reviewed) -> Result<Report, ExitError> {
         let flags = self.flags();
         let mut report = Report::new(self.output);
         let mut written = HashSet::new();

@@ -25,7 +25,7 @@ use crate::connect::settings::Settings;
 const ETCD_GROWTH_BYTES_MAX: i64 = 64 << 20;
 
 /// The `undo` command.
-pub const COMMAND: Command = Command {
+pub(crate) const COMMAND: Command = Command {
     name: "undo",
     usage: "KEY|--prefix PREFIX|--namespace NAME [--to REVISION|TIME] [--apply|--confirm]",
     long: "Writes an earlier state of a key or a prefix back to a kelson or etcd cluster, as new revisions.

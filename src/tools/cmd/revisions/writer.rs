@@ -54,7 +54,7 @@ pub(super) enum Outcome {
 }
 
 impl Outcome {
-    pub fn is_write(self) -> bool {
+    pub(crate) fn is_write(self) -> bool {
         matches!(self, Self::Restore | Self::Revert | Self::Delete)
     }
 
@@ -89,7 +89,7 @@ pub(super) struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    pub fn new(
+    pub(crate) fn new(
         client: &'a Client,
         keys: &'a Keys,
         options: Options<'a>,
@@ -100,7 +100,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Reports one outcome for each selected difference between the earlier state and the current one.
-    pub async fn run(
+    pub(crate) async fn run(
         &mut self,
         differences: &mut Differences<'_>,
         is_selected: &dyn Fn(&Record) -> bool,

@@ -1,7 +1,7 @@
 //! `etcdctl auth`: enables, disables and reports authentication.
 
-pub mod role;
-pub mod user;
+pub(crate) mod role;
+pub(crate) mod user;
 
 use kelson_base::proto::etcdserverpb::{
     AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthStatusRequest, AuthUserGrantRoleRequest,
@@ -12,7 +12,7 @@ use super::print::Output;
 use crate::args::{Command, ExitError, Matches, print};
 
 /// The `auth` command.
-pub const AUTH: Command = Command {
+pub(crate) const AUTH: Command = Command {
     name: "auth",
     usage: "<enable or disable>",
     short: "Enable or disable authentication. Use `etcdctl auth --help` to see subcommands",

@@ -16,7 +16,7 @@ use crate::etcdctl::get::UNBOUNDED;
 use crate::etcdctl::print::{Output, Printer};
 
 /// The `role` command.
-pub const ROLE: Command = Command {
+pub(crate) const ROLE: Command = Command {
     name: "role",
     short: "Role related commands. Use `etcdctl role --help` to see subcommands",
     long: "Role related commands",
@@ -187,7 +187,7 @@ fn permission_range(matches: &Matches, range: &[Bytes]) -> Result<(Bytes, Bytes)
 }
 
 /// Prints a role's permissions.
-pub fn print_role(printer: &Printer, role: &str, response: &AuthRoleGetResponse) -> Result<(), ExitError> {
+pub(crate) fn print_role(printer: &Printer, role: &str, response: &AuthRoleGetResponse) -> Result<(), ExitError> {
     let simple = |text: &mut Output| {
         text.line(format!("Role {role}"));
         for (title, kind) in [("KV Read:", Type::Read), ("KV Write:", Type::Write)] {

@@ -15,7 +15,7 @@ use crate::etcdctl::client;
 use crate::etcdctl::print::Output;
 
 /// The `user` command.
-pub const USER: Command = Command {
+pub(crate) const USER: Command = Command {
     name: "user",
     short: "User related commands. Use `etcdctl user --help` to see subcommands",
     long: "User related commands",

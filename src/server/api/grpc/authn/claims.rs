@@ -10,5 +10,5 @@ pub struct UserClaims {
     /// The auth revision at which the user's requests are checked.
     pub revision: u64,
     /// The auth revision at login; `None` for certificate authentication.
-    pub login_revision: Option<u64>,
+    pub(crate) login_revision: Option<u64>,
 }

@@ -9,6 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use http::{Extensions, HeaderMap, HeaderName, HeaderValue};
+use kelson_base::config::Config;
+use kelson_store::state::auth::{self, Auth, Caller, Login};
+use kelson_store::state::{self, ApplyResult, Authorizer, Command, Store};
+use kelson_store::watch;
 use parking_lot::Mutex;
 
 use super::Error;
@@ -16,21 +20,17 @@ use crate::api::faults::Faults;
 use crate::raft::Node;
 use crate::tls::ClientIdentity;
 use claims::UserClaims;
-use kelson_base::config::Config;
-use kelson_store::state::auth::{self, Auth, Caller, Login};
-use kelson_store::state::{self, ApplyResult, Authorizer, Command, Store};
-use kelson_store::watch;
 use token::{SimpleTokens, Tokens};
 use verified::VerifiedLogin;
 
 mod claims;
 #[cfg_attr(not(feature = "full"), path = "jwt/absent.rs")]
-pub mod jwt;
-pub mod password;
+pub(crate) mod jwt;
+pub(crate) mod password;
 pub mod token;
 mod verified;
 
-pub use verified::ValidUntil;
+pub(crate) use verified::ValidUntil;
 
 /// The headers that carry a token. Browsers and scripts use `Authorization`.
 const TOKEN: HeaderName = HeaderName::from_static("token");
@@ -44,7 +44,7 @@ pub const REPLICA: &str = "kelson-replica";
 const REPLICA_HEADER: HeaderName = HeaderName::from_static(REPLICA);
 
 /// All headers that affect a client's identity.
-pub const CREDENTIAL_HEADERS: [HeaderName; 4] = [TOKEN, AUTHORIZATION, GATEWAY, REPLICA_HEADER];
+pub(crate) const CREDENTIAL_HEADERS: [HeaderName; 4] = [TOKEN, AUTHORIZATION, GATEWAY, REPLICA_HEADER];
 
 /// Maximum attempts of a proposal that races with changes to users or roles.
 const PROPOSE_ATTEMPTS: usize = 5;
@@ -67,7 +67,7 @@ fn replicates_at(headers: &HeaderMap) -> Option<u64> {
 
 impl Credentials {
     /// Extracts the credentials of a gRPC or HTTP request.
-    pub fn from_headers(headers: &HeaderMap, extensions: &Extensions) -> Self {
+    pub(crate) fn from_headers(headers: &HeaderMap, extensions: &Extensions) -> Self {
         let certificate = extensions.get::<ClientIdentity>().filter(|_| !headers.contains_key(GATEWAY));
         Self {
             token: headers.get(TOKEN).or_else(|| headers.get(AUTHORIZATION)).cloned(),
@@ -83,7 +83,7 @@ impl Credentials {
     }
 
     /// Returns true if the client claims to be `kelson migrate`.
-    pub fn is_replicator(&self) -> bool {
+    pub(crate) fn is_replicator(&self) -> bool {
         self.replicates_at.is_some()
     }
 
@@ -110,12 +110,12 @@ impl Authenticator {
 
     /// Attaches a test cluster's faults, for all services that share this authenticator.
     #[must_use]
-    pub fn with_faults(self, faults: Option<Arc<Faults>>) -> Self {
+    pub(crate) fn with_faults(self, faults: Option<Arc<Faults>>) -> Self {
         Self { faults, ..self }
     }
 
     /// Returns the injected faults, or `None` outside a test cluster.
-    pub fn faults(&self) -> Option<&Arc<Faults>> {
+    pub(crate) fn faults(&self) -> Option<&Arc<Faults>> {
         self.faults.as_ref()
     }
 
@@ -125,18 +125,18 @@ impl Authenticator {
     }
 
     /// Returns true if authentication is enabled.
-    pub fn is_enabled(&self) -> bool {
+    pub(crate) fn is_enabled(&self) -> bool {
         self.node.store().auth().is_enabled()
     }
 
     /// Returns the member's Raft node.
-    pub fn node(&self) -> &Arc<Node> {
+    pub(crate) fn node(&self) -> &Arc<Node> {
         &self.node
     }
 
     /// Extracts credentials only if authentication is enabled, which saves header lookups on hot
     /// paths.
-    pub fn credentials_if_enabled(&self, headers: &HeaderMap, extensions: &Extensions) -> Credentials {
+    pub(crate) fn credentials_if_enabled(&self, headers: &HeaderMap, extensions: &Extensions) -> Credentials {
         match self.is_enabled() {
             true => Credentials::from_headers(headers, extensions),
             false => Credentials { replicates_at: replicates_at(headers), ..Credentials::default() },
@@ -149,7 +149,7 @@ impl Authenticator {
     /// # Errors
     /// Fails if users or roles have changed since, if there is no signing key, or if the proposal
     /// fails.
-    pub async fn log_in(&self, user: &str, revision: u64) -> Result<(i64, String), Error> {
+    pub(crate) async fn log_in(&self, user: &str, revision: u64) -> Result<(i64, String), Error> {
         let Tokens::Jwt(jwt) = &self.tokens else {
             let token = SimpleTokens::generate();
             let login = Login { user: user.to_owned(), token: token.clone(), revision };
@@ -170,7 +170,7 @@ impl Authenticator {
     }
 
     /// Maintains the token table. Never returns.
-    pub async fn run(&self) -> ! {
+    pub(crate) async fn run(&self) -> ! {
         self.tokens.run(self.node.store()).await
     }
 
@@ -179,7 +179,7 @@ impl Authenticator {
     ///
     /// # Errors
     /// [`Error::InvalidToken`] if the token is unknown or expired.
-    pub fn identify(&self, credentials: &Credentials) -> Result<Option<Caller>, Error> {
+    pub(crate) fn identify(&self, credentials: &Credentials) -> Result<Option<Caller>, Error> {
         let current = self.node.store().auth();
         if !current.is_enabled() {
             return Ok(None);
@@ -191,7 +191,7 @@ impl Authenticator {
 
     /// Returns a client's name for logs: its user name or, with authentication disabled, its
     /// certificate's common name.
-    pub fn display_name(&self, credentials: &Credentials) -> Option<Arc<str>> {
+    pub(crate) fn display_name(&self, credentials: &Credentials) -> Option<Arc<str>> {
         match self.identify(credentials) {
             Ok(Some(caller)) => Some(caller.name().into()),
             Ok(None) if !self.is_enabled() => credentials.common_name.clone().filter(|name| !name.is_empty()),
@@ -201,7 +201,7 @@ impl Authenticator {
 
     /// Returns credentials that outlast their token, for one long-running call. Invalid credentials
     /// are returned unchanged, so the call's first permission check rejects them.
-    pub async fn verify_once(&self, credentials: Credentials, until: ValidUntil) -> Credentials {
+    pub(crate) async fn verify_once(&self, credentials: Credentials, until: ValidUntil) -> Credentials {
         // `require_user` waits for a read barrier if this member has not applied the login yet.
         if credentials.token.is_none() || !self.is_enabled() || self.require_user(&credentials).await.is_err() {
             return credentials;
@@ -235,7 +235,7 @@ impl Authenticator {
     ///
     /// # Errors
     /// [`Error::InvalidToken`], or the error of `check`.
-    pub async fn authorize(
+    pub(crate) async fn authorize(
         &self,
         credentials: &Credentials,
         check: impl Fn(&Store, Option<&Caller>) -> Result<(), state::Error> + Send + Sync,
@@ -260,7 +260,7 @@ impl Authenticator {
     ///
     /// # Errors
     /// [`Error::InvalidToken`] or [`auth::Error::UserEmpty`].
-    pub async fn require_user(&self, credentials: &Credentials) -> Result<(), Error> {
+    pub(crate) async fn require_user(&self, credentials: &Credentials) -> Result<(), Error> {
         let check = |store: &Store, caller: Option<&Caller>| match caller {
             None if store.auth().is_enabled() => Err(auth::Error::UserEmpty.into()),
             _ => Ok(()),
@@ -272,7 +272,7 @@ impl Authenticator {
     ///
     /// # Errors
     /// Fails if the token is invalid or the user lacks the role.
-    pub async fn require_root(&self, credentials: &Credentials) -> Result<(), Error> {
+    pub(crate) async fn require_root(&self, credentials: &Credentials) -> Result<(), Error> {
         let check = |store: &Store, caller: Option<&Caller>| Ok(store.auth().load().check_root(caller)?);
         self.authorize(credentials, check).await.map(|_| ())
     }
@@ -281,7 +281,7 @@ impl Authenticator {
     ///
     /// # Errors
     /// Fails if the token is invalid or permission is denied.
-    pub async fn require_read(
+    pub(crate) async fn require_read(
         &self,
         credentials: &Credentials,
         permission: impl Fn(Authorizer<'_>) -> Result<(), auth::Error> + Send + Sync,
@@ -297,7 +297,7 @@ impl Authenticator {
     /// etcd treats a certificate with an empty common name as an unknown user and denies
     /// permission. kelson treats it as no user at all, because the empty caller name is reserved
     /// for the cluster.
-    pub fn map_denial(&self, credentials: &Credentials, error: state::Error) -> state::Error {
+    pub(crate) fn map_denial(&self, credentials: &Credentials, error: state::Error) -> state::Error {
         let is_nameless =
             self.trusts_certificates && credentials.token.is_none() && credentials.common_name.as_deref() == Some("");
         match error {
@@ -310,7 +310,7 @@ impl Authenticator {
     ///
     /// # Errors
     /// Fails if the token is invalid, permission is denied or the proposal fails.
-    pub async fn propose(&self, credentials: &Credentials, command: Command) -> Result<ApplyResult, Error> {
+    pub(crate) async fn propose(&self, credentials: &Credentials, command: Command) -> Result<ApplyResult, Error> {
         if credentials.is_replicator() {
             return Box::pin(self.propose_replicated(credentials, command)).await;
         }
@@ -324,7 +324,11 @@ impl Authenticator {
     ///
     /// # Errors
     /// Fails if the proposal fails.
-    pub async fn propose_keyless(&self, credentials: &Credentials, command: Command) -> Result<ApplyResult, Error> {
+    pub(crate) async fn propose_keyless(
+        &self,
+        credentials: &Credentials,
+        command: Command,
+    ) -> Result<ApplyResult, Error> {
         match credentials.is_replicator() {
             true => Box::pin(self.propose_replicated(credentials, command)).await,
             false => Ok(self.node.propose(command).await?),
@@ -346,7 +350,7 @@ impl Authenticator {
     ///
     /// # Errors
     /// Fails if the proposal fails.
-    pub async fn propose_for_cluster(&self, command: Command) -> Result<ApplyResult, Error> {
+    pub(crate) async fn propose_for_cluster(&self, command: Command) -> Result<ApplyResult, Error> {
         let command =
             if self.is_enabled() { Command::WithCaller(Box::new((Caller::Cluster, command))) } else { command };
         Ok(self.node.propose(command).await?)
@@ -378,7 +382,7 @@ impl Authenticator {
     }
 
     /// Creates the authorizer for one watch stream.
-    pub fn watch_authorizer(self: &Arc<Self>, credentials: Credentials) -> WatchAuthorizer {
+    pub(crate) fn watch_authorizer(self: &Arc<Self>, credentials: Credentials) -> WatchAuthorizer {
         WatchAuthorizer { authn: self.clone(), credentials, login: Mutex::default() }
     }
 }

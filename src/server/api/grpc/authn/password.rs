@@ -25,7 +25,7 @@ const CACHED_USERS_MAX: usize = 1 << 16;
 
 /// Hashes and verifies passwords.
 #[derive(Clone)]
-pub struct PasswordHasher {
+pub(crate) struct PasswordHasher {
     cost: u32,
     pool: Pool,
     /// A random per-process HMAC key, so that cached digests are useless outside this process.
@@ -36,7 +36,7 @@ pub struct PasswordHasher {
 
 impl PasswordHasher {
     /// Creates a hasher with the given `--bcrypt-cost`.
-    pub fn new(cost: u32) -> Self {
+    pub(crate) fn new(cost: u32) -> Self {
         let mut key = [0; 32];
         getrandom::fill(&mut key).expect("the OS provides random bytes");
         Self { cost, pool: Pool::new(HASH_THREADS, QUEUED_MAX), key, cache: Arc::default() }
@@ -46,7 +46,7 @@ impl PasswordHasher {
     ///
     /// # Errors
     /// [`Error::PasswordTooLong`] if it is not.
-    pub fn check_length(password: &str) -> Result<(), Error> {
+    pub(crate) fn check_length(password: &str) -> Result<(), Error> {
         if password.len() > PASSWORD_BYTES_MAX { Err(Error::PasswordTooLong) } else { Ok(()) }
     }
 
@@ -54,7 +54,7 @@ impl PasswordHasher {
     ///
     /// # Errors
     /// Fails if the password is too long or the queue is full.
-    pub async fn hash(&self, password: String) -> Result<String, Error> {
+    pub(crate) async fn hash(&self, password: String) -> Result<String, Error> {
         Self::check_length(&password)?;
         let cost = self.cost;
         let hash = move || bcrypt::hash_with_result(password, cost).map(|parts| parts.format_for_version(VERSION));
@@ -66,7 +66,7 @@ impl PasswordHasher {
     ///
     /// # Errors
     /// Fails if authentication is disabled, the user or password is wrong, or the queue is full.
-    pub async fn verify(&self, store: &Store, user: &str, password: String) -> Result<u64, Error> {
+    pub(crate) async fn verify(&self, store: &Store, user: &str, password: String) -> Result<u64, Error> {
         let (hash, revision) = {
             let auth = store.auth().load();
             if !auth.is_enabled() {

@@ -51,7 +51,7 @@ impl Tokens {
     }
 
     /// Returns the claims of `token`, or `None` if it is invalid or has expired.
-    pub fn verify(&self, token: &str, auth: &Auth, store: &Store) -> Option<UserClaims> {
+    pub(crate) fn verify(&self, token: &str, auth: &Auth, store: &Store) -> Option<UserClaims> {
         match self {
             Self::Simple(simple) => simple.verify(token, auth, store),
             Self::Jwt(jwt) => jwt.validate(token),
@@ -59,7 +59,7 @@ impl Tokens {
     }
 
     /// Runs the provider's background task, which imports and expires simple tokens.
-    pub async fn run(&self, store: &Store) -> ! {
+    pub(crate) async fn run(&self, store: &Store) -> ! {
         match self {
             Self::Simple(simple) => simple.run(store).await,
             Self::Jwt(_) => std::future::pending().await,
@@ -102,7 +102,7 @@ fn evict_tokens(tokens: &mut HashMap<String, TokenEntry>) {
 
 impl SimpleTokens {
     /// Generates the random prefix of a new token.
-    pub fn generate() -> String {
+    pub(crate) fn generate() -> String {
         let mut bytes = [0; TOKEN_LEN];
         getrandom::fill(&mut bytes).expect("the OS random number generator is available");
         // 256 is not a multiple of 52, but the modulo bias still leaves 90 bits of entropy.

@@ -9,7 +9,7 @@ use super::claims::UserClaims;
 
 /// The event that ends a verified login. Disabling authentication always does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum ValidUntil {
+pub(crate) enum ValidUntil {
     /// A password change, or the deletion of the user. For acquiring a lock or creating a watch.
     PasswordChange,
     /// The deletion of the user. For streams that already deliver events.
@@ -18,7 +18,7 @@ pub enum ValidUntil {
 
 /// The user whose token was valid when the call began.
 #[derive(Debug, PartialEq, Eq, Hash)]
-pub struct VerifiedLogin {
+pub(crate) struct VerifiedLogin {
     user: Arc<str>,
     /// The auth revision of the login.
     login: u64,
@@ -26,13 +26,13 @@ pub struct VerifiedLogin {
 
 impl VerifiedLogin {
     /// Returns `None` without a token, and for a JWT of an old auth revision.
-    pub fn new(claims: &UserClaims, auth: &Auth) -> Option<Self> {
+    pub(crate) fn new(claims: &UserClaims, auth: &Auth) -> Option<Self> {
         let login = claims.login_revision.filter(|_| claims.revision >= auth.revision())?;
         Some(Self { user: claims.user.clone(), login })
     }
 
     /// Returns the user at the current auth revision, unless the login has ended.
-    pub fn claims(&self, auth: &Auth, until: ValidUntil) -> Option<UserClaims> {
+    pub(crate) fn claims(&self, auth: &Auth, until: ValidUntil) -> Option<UserClaims> {
         let is_valid = match until {
             ValidUntil::PasswordChange => auth.is_login_valid(&self.user, self.login),
             ValidUntil::UserDeletion => auth.is_same_account(&self.user, self.login),

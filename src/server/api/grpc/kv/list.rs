@@ -15,13 +15,13 @@ use crate::api::grpc::limits::response_cache::Parked;
 use crate::raft;
 
 /// A cursor whose sort result waits in the response cache.
-pub struct ListReader {
+pub(crate) struct ListReader {
     cursor: Cursor,
     window: Option<Parked>,
 }
 
 /// The next records of a list.
-pub enum Chunk {
+pub(crate) enum Chunk {
     /// Records that fit into one frame.
     Records(Vec<Record>),
     /// One record that does not.
@@ -29,16 +29,16 @@ pub enum Chunk {
 }
 
 impl ListReader {
-    pub fn new(cursor: Cursor) -> Self {
+    pub(crate) fn new(cursor: Cursor) -> Self {
         Self { cursor, window: None }
     }
 
-    pub fn is_finished(&self) -> bool {
+    pub(crate) fn is_finished(&self) -> bool {
         self.cursor.remaining() == 0
     }
 
     /// Reads the next chunk, which is empty only at the end.
-    pub async fn next_chunk(&mut self, source: &Arc<Source>) -> Result<Chunk, Error> {
+    pub(crate) async fn next_chunk(&mut self, source: &Arc<Source>) -> Result<Chunk, Error> {
         let budget = &source.context.response_budget;
         let page = self.next_page(source).await?;
         if let [(version, record)] = &page[..]
@@ -53,7 +53,7 @@ impl ListReader {
     }
 
     /// Reads all remaining records.
-    pub async fn read_to_end(mut self, source: &Arc<Source>) -> Result<Vec<Record>, Error> {
+    pub(crate) async fn read_to_end(mut self, source: &Arc<Source>) -> Result<Vec<Record>, Error> {
         let mut records = load(self.next_page(source).await?).await?;
         while !self.is_finished() {
             tokio::task::yield_now().await;
@@ -113,7 +113,7 @@ async fn load(page: Vec<(Version, RecordRef)>) -> Result<Vec<Record>, Error> {
 
 impl Chunk {
     /// Returns the encoded size as a repeated field.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         match self {
             Self::Records(records) => records.iter().map(|record| len_with_header(record.size())).sum(),
             Self::Large(version) => len_with_header(version.size as usize),
@@ -122,7 +122,7 @@ impl Chunk {
 
     /// Appends the chunk to `frame` as the repeated `field`. Of a large record, it appends only the tag
     /// and the length, and returns the rest.
-    pub fn encode(&self, field: u32, frame: &mut BytesMut) -> Option<LargeRecord> {
+    pub(crate) fn encode(&self, field: u32, frame: &mut BytesMut) -> Option<LargeRecord> {
         match self {
             Self::Records(records) => {
                 frame.reserve(self.bytes());
@@ -141,7 +141,7 @@ impl Chunk {
 }
 
 /// Returns the next frame of a large record of `source`, and the rest if there is one.
-pub async fn next_piece(record: LargeRecord, source: &Source) -> Result<(Bytes, Option<LargeRecord>), Error> {
+pub(crate) async fn next_piece(record: LargeRecord, source: &Source) -> Result<(Bytes, Option<LargeRecord>), Error> {
     let locate = |version| async move {
         source.context.wait_for_index().await?;
         Ok(source.view()?.locate(version))

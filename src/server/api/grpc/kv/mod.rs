@@ -29,7 +29,8 @@ mod reply;
 mod stream;
 
 use reads::{ReadContext, SHORT_SORT_KEYS_MAX, inline_budget};
-pub use reply::{Encoding, KvResponse, Reply};
+pub use reply::Reply;
+pub(crate) use reply::{Encoding, KvResponse};
 pub use stream::RangeStream;
 
 /// etcd's `KV` service.
@@ -51,7 +52,7 @@ impl Kv {
     }
 
     /// Returns the handle that authenticates and authorizes requests.
-    pub fn access(&self) -> &Arc<Authenticator> {
+    pub(crate) fn access(&self) -> &Arc<Authenticator> {
         &self.access
     }
 

@@ -19,11 +19,11 @@ const SCAN_THREADS: usize = 4;
 /// Each running sort takes up to about as much memory as the response cache.
 pub(super) const SORT_THREADS: usize = 2;
 /// A sort of up to this many keys counts as a scan, so that it does not wait for long sorts.
-pub const SHORT_SORT_KEYS_MAX: i64 = 20_000;
+pub(crate) const SHORT_SORT_KEYS_MAX: i64 = 20_000;
 const QUEUED_READS_MAX: usize = 4096;
 
 /// The resources that all reads of a member share.
-pub struct ReadContext {
+pub(crate) struct ReadContext {
     pub store: Arc<Store>,
     pub response_budget: ResponseBudget,
     scans: Pool,
@@ -35,20 +35,20 @@ pub struct ReadContext {
 }
 
 /// The revision that one response reads.
-pub struct Source {
+pub(crate) struct Source {
     pub context: Arc<ReadContext>,
     /// Present until the drop.
     hold: Option<Hold>,
 }
 
 /// Returns the budget for a read on the current thread.
-pub fn inline_budget() -> ReadBudget {
+pub(crate) fn inline_budget() -> ReadBudget {
     ReadBudget::new(INLINE_STEPS)
 }
 
 impl ReadContext {
     /// Creates the context and its pools.
-    pub fn new(store: Arc<Store>, response_budget: ResponseBudget) -> Arc<Self> {
+    pub(crate) fn new(store: Arc<Store>, response_budget: ResponseBudget) -> Arc<Self> {
         let [scans, sorts] = [SCAN_THREADS, SORT_THREADS].map(|threads| Pool::new(threads, u32::MAX as usize));
         let queued_reads = Semaphore::new(QUEUED_READS_MAX);
         Arc::new(Self { store, response_budget, scans, sorts, queued_reads })
@@ -56,7 +56,7 @@ impl ReadContext {
 
     /// Runs a new read on a blocking pool. The view is taken when the job starts, so a queued read pins
     /// no memory.
-    pub async fn offload_new<T: Send + 'static>(
+    pub(crate) async fn offload_new<T: Send + 'static>(
         self: &Arc<Self>,
         is_sorted: bool,
         read: impl FnOnce(&Arc<Self>, &View, &ReadBudget) -> Result<T, Error> + Send + 'static,
@@ -67,7 +67,7 @@ impl ReadContext {
     }
 
     /// Runs `read` on a blocking pool. Dropping the future cancels the read by exhausting its budget.
-    pub async fn offload<T: Send + 'static>(
+    pub(crate) async fn offload<T: Send + 'static>(
         &self,
         is_sorted: bool,
         read: impl FnOnce(&ReadBudget) -> Result<T, Error> + Send + 'static,
@@ -90,7 +90,7 @@ impl ReadContext {
     }
 
     /// Waits while a snapshot replaces the key index. A response can continue from the new one.
-    pub async fn wait_for_index(&self) -> Result<(), Error> {
+    pub(crate) async fn wait_for_index(&self) -> Result<(), Error> {
         while self.store.is_unloaded() {
             let store = self.store.clone();
             Box::pin(self.scans.run_in_task(move || drop(store.view()))).await?;
@@ -99,14 +99,14 @@ impl ReadContext {
     }
 
     /// Wraps the hold of a response.
-    pub fn source(self: &Arc<Self>, hold: Hold) -> Arc<Source> {
+    pub(crate) fn source(self: &Arc<Self>, hold: Hold) -> Arc<Source> {
         Arc::new(Source { context: self.clone(), hold: Some(hold) })
     }
 }
 
 impl Source {
     /// Returns a view for one step of the response.
-    pub fn view(&self) -> Result<View, Error> {
+    pub(crate) fn view(&self) -> Result<View, Error> {
         self.hold.as_ref().and_then(|hold| self.context.store.held_view(hold)).ok_or(Error::ResponseEvicted)
     }
 }

@@ -14,7 +14,7 @@ const BYTES_PER_PERMIT: u64 = 1 << 10;
 
 /// The values that a request copies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Copies {
+pub(crate) struct Copies {
     /// Their total size in the current state.
     pub bytes: u64,
     count: usize,
@@ -22,12 +22,12 @@ pub struct Copies {
 
 impl Copies {
     /// Returns the copies of a put.
-    pub fn of_put(store: &Store, request: &pb::PutRequest) -> Self {
+    pub(crate) fn of_put(store: &Store, request: &pb::PutRequest) -> Self {
         if request.ignore_value { Self { bytes: store.record_bytes(&request.key), count: 1 } } else { Self::default() }
     }
 
     /// Returns the copies of a transaction's more expensive branch.
-    pub fn of_txn(store: &Store, request: &pb::TxnRequest) -> Self {
+    pub(crate) fn of_txn(store: &Store, request: &pb::TxnRequest) -> Self {
         let of_branch = |ops: &[pb::RequestOp]| {
             let copies = ops.iter().map(|op| match &op.request {
                 Some(Request::RequestPut(put)) => Self::of_put(store, put),
@@ -41,7 +41,7 @@ impl Copies {
 }
 
 /// The memory for the copies of a member's proposals in flight.
-pub struct CopyBudget {
+pub(crate) struct CopyBudget {
     permits: Semaphore,
     permits_max: u32,
 }
@@ -62,7 +62,7 @@ impl CopyBudget {
     ///
     /// # Errors
     /// Fails if several values together exceed the whole budget. A single one runs alone.
-    pub async fn admit(&self, copies: Copies) -> Result<SemaphorePermit<'_>, Error> {
+    pub(crate) async fn admit(&self, copies: Copies) -> Result<SemaphorePermit<'_>, Error> {
         let permits = copies.bytes.div_ceil(BYTES_PER_PERMIT);
         if copies.count > 1 && permits > u64::from(self.permits_max) {
             return Err(validate::Error::CopiesTooLarge.into());

@@ -14,7 +14,7 @@ use crate::raft;
 
 /// The unsent part of a record.
 #[derive(Debug)]
-pub struct LargeRecord {
+pub(crate) struct LargeRecord {
     version: Version,
     sent_bytes: usize,
     parked: Option<Parked>,
@@ -30,7 +30,7 @@ impl AsRef<[u8]> for RecordBytes {
 
 impl LargeRecord {
     /// Starts at the first byte of the record of `version`.
-    pub fn new(version: Version) -> Self {
+    pub(crate) fn new(version: Version) -> Self {
         Self { version, sent_bytes: 0, parked: None }
     }
 
@@ -38,7 +38,7 @@ impl LargeRecord {
     ///
     /// # Errors
     /// Fails if `locate` does, or if the record is unreadable.
-    pub async fn next_frame<Located: Future<Output = Result<RecordRef, Error>>>(
+    pub(crate) async fn next_frame<Located: Future<Output = Result<RecordRef, Error>>>(
         mut self,
         budget: &ResponseBudget,
         locate: impl FnOnce(Version) -> Located,

@@ -20,7 +20,7 @@ use crate::api::grpc::{Error, validate};
 use crate::raft::quota::used_bytes;
 use crate::raft::{self, Node};
 
-pub use crate::raft::quota::{lease_cost, put_cost, txn_cost};
+pub(crate) use crate::raft::quota::{lease_cost, put_cost, txn_cost};
 
 /// Rejects writes that would exceed the quota. Shared by the KV and Lease services.
 pub struct Quota {
@@ -41,7 +41,7 @@ impl Quota {
 
     /// Lets a test cluster simulate a full disk.
     #[must_use]
-    pub fn with_faults(self, faults: Option<Arc<Faults>>) -> Self {
+    pub(crate) fn with_faults(self, faults: Option<Arc<Faults>>) -> Self {
         Self { faults, ..self }
     }
 
@@ -50,7 +50,7 @@ impl Quota {
     ///
     /// # Errors
     /// Fails during an alarm, once half of the memory reserve is used.
-    pub fn admit_delete(&self) -> Result<(), Error> {
+    pub(crate) fn admit_delete(&self) -> Result<(), Error> {
         let store = self.node.store();
         // The memory of an embedding process says nothing about its member.
         if !memory_budget::is_tight() || member_scope::is_embedded() || store.alarms().is_empty() {
@@ -69,7 +69,7 @@ impl Quota {
     ///
     /// # Errors
     /// See [`CopyBudget::admit`]. Times out if earlier writes hold the budget for too long.
-    pub async fn admit_copies(&self, copies: Copies) -> Result<Option<SemaphorePermit<'_>>, Error> {
+    pub(crate) async fn admit_copies(&self, copies: Copies) -> Result<Option<SemaphorePermit<'_>>, Error> {
         if copies.bytes == 0 {
             return Ok(None);
         }
@@ -83,7 +83,7 @@ impl Quota {
     /// # Errors
     /// Returns [`state::Error::NoSpace`] if the disk is nearly full, or, after raising the alarm,
     /// if the quota is exceeded. Times out if earlier writes hold the budget for too long.
-    pub async fn admit(&self, cost: u64) -> Result<Option<WritePermit<'_>>, Error> {
+    pub(crate) async fn admit(&self, cost: u64) -> Result<Option<WritePermit<'_>>, Error> {
         // A spare only forwards the write, and the voters check their own space.
         if cost == 0 || self.node.is_learner() {
             return Ok(None);

@@ -34,7 +34,7 @@ use super::response_budget::ResponseBudget;
 /// Approximate memory used by a call while it waits for its request.
 const CALL_OVERHEAD_BYTES: usize = 4 << 10;
 /// Size from which a request is charged even if it arrives in one piece.
-pub const LARGE_REQUEST_BYTES: usize = 64 << 10;
+pub(crate) const LARGE_REQUEST_BYTES: usize = 64 << 10;
 
 /// Memory budget for requests. Clones share state.
 #[derive(Clone)]
@@ -70,7 +70,7 @@ struct RejectSignal {
 }
 
 /// One request's share of the budget, released on drop.
-pub struct Reservation {
+pub(crate) struct Reservation {
     budget: RequestBudget,
     id: u64,
     signal: Arc<RejectSignal>,
@@ -85,7 +85,7 @@ impl RequestBudget {
     }
 
     /// Returns the budget for responses.
-    pub fn response_budget(&self) -> &ResponseBudget {
+    pub(crate) fn response_budget(&self) -> &ResponseBudget {
         &self.0.response_budget
     }
 
@@ -96,7 +96,7 @@ impl RequestBudget {
     }
 
     /// Registers a partial request. Nothing is charged until [`Reservation::resize`].
-    pub fn reserve(&self) -> Reservation {
+    pub(crate) fn reserve(&self) -> Reservation {
         let signal = Arc::<RejectSignal>::default();
         let mut requests = self.0.requests.lock();
         requests.last_id += 1;
@@ -109,7 +109,7 @@ impl RequestBudget {
     ///
     /// # Errors
     /// Fails if it does not fit.
-    pub fn admit(&self, bytes: usize) -> Result<Option<Reservation>, Status> {
+    pub(crate) fn admit(&self, bytes: usize) -> Result<Option<Reservation>, Status> {
         if bytes < LARGE_REQUEST_BYTES {
             return Ok(None);
         }
@@ -120,7 +120,7 @@ impl RequestBudget {
     }
 
     /// Wraps a request body so that it is charged if it turns out to be large or slow.
-    pub fn track<B>(&self, body: B) -> BudgetedBody<B> {
+    pub(crate) fn track<B>(&self, body: B) -> BudgetedBody<B> {
         BudgetedBody { body, budget: self.clone(), reservation: None, bytes: 0 }
     }
 }
@@ -148,7 +148,7 @@ impl Requests {
 
 impl Reservation {
     /// Sets the charge to the `bytes` received so far, plus the per-call overhead.
-    pub fn resize(&self, bytes: usize) {
+    pub(crate) fn resize(&self, bytes: usize) {
         let rejected = {
             let mut requests = self.budget.0.requests.lock();
             let Some(entry) = requests.partial.get_mut(&self.id) else { return };
@@ -165,7 +165,7 @@ impl Reservation {
 
     /// Marks the request as complete. This is the last point at which it can be rejected; otherwise
     /// its charge stays until drop.
-    pub fn finish(&mut self) {
+    pub(crate) fn finish(&mut self) {
         let mut requests = self.budget.0.requests.lock();
         let Some(entry) = requests.partial.remove(&self.id) else { return };
         let is_over_limit = requests.is_over_limit(requests.complete_bytes + entry.bytes, self.budget.0.bytes_max);
@@ -178,18 +178,18 @@ impl Reservation {
     }
 
     /// Returns true if the request has been rejected.
-    pub fn is_rejected(&self) -> bool {
+    pub(crate) fn is_rejected(&self) -> bool {
         self.signal.is_set.load(Ordering::Acquire)
     }
 
     /// Polls for the request's rejection.
-    pub fn poll_rejected(&self, cx: &Context<'_>) -> Poll<()> {
+    pub(crate) fn poll_rejected(&self, cx: &Context<'_>) -> Poll<()> {
         self.signal.waker.register(cx.waker());
         if self.is_rejected() { Poll::Ready(()) } else { Poll::Pending }
     }
 
     /// Waits until the request is rejected.
-    pub async fn rejected(&self) {
+    pub(crate) async fn rejected(&self) {
         poll_fn(|cx| self.poll_rejected(cx)).await;
     }
 }
@@ -204,12 +204,12 @@ impl Drop for Reservation {
 }
 
 /// Returns the status sent for a rejected request.
-pub fn too_many_requests() -> Status {
+pub(crate) fn too_many_requests() -> Status {
     Status::resource_exhausted("etcdserver: too many requests")
 }
 
 /// A request body whose received bytes stay charged until it is dropped.
-pub struct BudgetedBody<B> {
+pub(crate) struct BudgetedBody<B> {
     body: B,
     budget: RequestBudget,
     /// `None` until the request needs tracking.

@@ -14,12 +14,12 @@ use tonic::{Code, Status};
 const TONIC_MESSAGE_PARTS: [&str; 3] =
     ["Error, decoded message length too large: found ", " bytes, the limit is: ", " bytes"];
 /// Header that carries the gRPC status code.
-pub const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
+pub(crate) const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 /// Header that carries the percent-encoded gRPC status message.
-pub const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+pub(crate) const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
 /// Translates an oversized-message status. Returns any other status unchanged.
-pub fn translate_status(status: Status) -> Status {
+pub(crate) fn translate_status(status: Status) -> Status {
     match grpc_go_message(status.message()) {
         Some(text) if status.code() == Code::OutOfRange => Status::resource_exhausted(text),
         _ => status,
@@ -28,7 +28,7 @@ pub fn translate_status(status: Status) -> Status {
 
 /// Translates an oversized-message status in a trailers-only response. Other responses cost one
 /// header lookup.
-pub fn translate_headers(headers: &mut HeaderMap) {
+pub(crate) fn translate_headers(headers: &mut HeaderMap) {
     let Some(code) = headers.get(GRPC_STATUS) else { return };
     if code.as_bytes() != b"11" {
         return;
@@ -47,7 +47,7 @@ fn grpc_go_message(tonic_text: &str) -> Option<String> {
 }
 
 /// Returns grpc-go's message for a request of `size` bytes.
-pub fn too_large_message(size: impl Display, limit: impl Display) -> String {
+pub(crate) fn too_large_message(size: impl Display, limit: impl Display) -> String {
     format!("grpc: received message larger than max ({size} vs. {limit})")
 }
 

@@ -45,7 +45,7 @@ impl ResponseBudget {
     }
 
     /// Charges `bytes`, even if that exceeds the limit.
-    pub fn charge(&self, bytes: usize) -> Charge {
+    pub(crate) fn charge(&self, bytes: usize) -> Charge {
         self.0.account.charge(bytes)
     }
 
@@ -56,38 +56,38 @@ impl ResponseBudget {
 
     /// Charges `bytes` until the result and all its slices are dropped. A connection charges the frames
     /// that reach it, so this is for those that may wait on the way there.
-    pub fn attach_charge(&self, bytes: Bytes) -> Bytes {
+    pub(crate) fn attach_charge(&self, bytes: Bytes) -> Bytes {
         Bytes::from_owner(ChargedBytes { _charge: self.charge(bytes.len()), bytes })
     }
 
     /// Returns the cache for what responses keep between two frames.
-    pub fn cache(&self) -> &ResponseCache {
+    pub(crate) fn cache(&self) -> &ResponseCache {
         &self.0.cache
     }
 
     /// Returns the size up to which a response should encode records at once.
-    pub fn frame_bytes(&self) -> usize {
+    pub(crate) fn frame_bytes(&self) -> usize {
         if self.is_full() { SMALL_FRAME_BYTES } else { FRAME_BYTES }
     }
 
     /// Returns true if a frame of `bytes` is affordable, although it exceeds [`Self::frame_bytes`]. Such
     /// frames get half of the budget, so that a few of them cannot shrink those of other clients.
-    pub fn has_room_for(&self, bytes: usize) -> bool {
+    pub(crate) fn has_room_for(&self, bytes: usize) -> bool {
         self.bytes().saturating_add(bytes) <= self.0.account.bytes_max() / 2
     }
 
     /// Returns true if responses hold enough to matter in a memory shortage: a quarter of the budget.
-    pub fn is_significant(&self) -> bool {
+    pub(crate) fn is_significant(&self) -> bool {
         self.bytes() >= self.0.account.bytes_max() / 4
     }
 
     /// Returns true if the budget is exhausted.
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.0.account.is_full()
     }
 
     /// Waits until usage is below the limit.
-    pub async fn wait_for_capacity(&self) {
+    pub(crate) async fn wait_for_capacity(&self) {
         self.0.account.wait_for_capacity().await;
     }
 }

@@ -18,7 +18,7 @@ const RELOAD_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// The cache. Clones share state.
 #[derive(Clone, Debug)]
-pub struct ResponseCache(Arc<Mutex<Entries>>);
+pub(crate) struct ResponseCache(Arc<Mutex<Entries>>);
 
 #[derive(Debug, Default)]
 struct Entries {
@@ -32,25 +32,25 @@ struct Entries {
 
 /// A claim to a value in the cache. Dropping it frees the value.
 #[derive(Debug)]
-pub struct Parked {
+pub(crate) struct Parked {
     cache: ResponseCache,
     id: u64,
 }
 
 impl ResponseCache {
     /// Creates a cache that holds `bytes_max`, or one larger value.
-    pub fn new(bytes_max: usize) -> Self {
+    pub(crate) fn new(bytes_max: usize) -> Self {
         Self(Arc::new(Mutex::new(Entries { bytes_max, ..Entries::default() })))
     }
 
     /// Returns the size of the parked values.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.0.lock().bytes
     }
 
     /// Waits for a turn to read an evicted record of `bytes` again. Without turns, active responses that
     /// outnumber the cache's values would evict each other after every frame.
-    pub async fn wait_to_reload(&self, bytes: usize) {
+    pub(crate) async fn wait_to_reload(&self, bytes: usize) {
         let now = Instant::now();
         let turn = self.reserve_turn(bytes, now);
         if turn > now {
@@ -66,7 +66,7 @@ impl ResponseCache {
     }
 
     /// Parks `value`, which must not be a slice of a larger buffer.
-    pub fn park(&self, value: Bytes) -> Parked {
+    pub(crate) fn park(&self, value: Bytes) -> Parked {
         let mut entries = self.0.lock();
         entries.bytes += value.len();
         while entries.bytes > entries.bytes_max
@@ -83,7 +83,7 @@ impl ResponseCache {
 
 impl Parked {
     /// Returns the value, unless it was evicted.
-    pub fn take(self) -> Option<Bytes> {
+    pub(crate) fn take(self) -> Option<Bytes> {
         self.remove()
     }
 

@@ -14,15 +14,15 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 /// Time in which a client must read `PROGRESS_BYTES_MIN`.
-pub const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Minimum progress per timeout period: about 9 kB/s.
-pub const PROGRESS_BYTES_MIN: u64 = 512 << 10;
+pub(crate) const PROGRESS_BYTES_MIN: u64 = 512 << 10;
 /// Periods allowed for that progress while no other client waits. A slow client can take minutes to
 /// consume what its socket and its HTTP/2 window hold, and the member sees nothing of that.
 const UNCONTENDED_PERIODS_MAX: u32 = 10;
 
 /// A resource that is dropped early if the client reads too slowly.
-pub struct Reclaimable<T: Send + 'static> {
+pub(crate) struct Reclaimable<T: Send + 'static> {
     slot: Arc<Mutex<Slot<T>>>,
     _watchdog: Task<()>,
 }
@@ -37,7 +37,7 @@ struct Slot<T> {
 impl<T: Send + 'static> Reclaimable<T> {
     /// Wraps `resource` and starts its watchdog. `is_contended` returns true if other clients are
     /// waiting for such a resource, or would have to.
-    pub fn new(resource: T, timeout: Duration, is_contended: impl Fn() -> bool + Send + 'static) -> Self {
+    pub(crate) fn new(resource: T, timeout: Duration, is_contended: impl Fn() -> bool + Send + 'static) -> Self {
         let periods_max = move || periods_allowed(is_contended());
         let slot = Arc::new(Mutex::new(Slot { resource: Some(resource), progress_bytes: 0 }));
         let watchdog = task::spawn(reclaim_when_stalled(slot.clone(), timeout, periods_max));
@@ -46,7 +46,7 @@ impl<T: Send + 'static> Reclaimable<T> {
 
     /// Runs a closure on the resource. The closure returns its output and the number of bytes
     /// passed to the client. Returns `None` if the resource has been reclaimed.
-    pub fn consume<R>(&self, consume: impl FnOnce(&mut T) -> (R, u64)) -> Option<R> {
+    pub(crate) fn consume<R>(&self, consume: impl FnOnce(&mut T) -> (R, u64)) -> Option<R> {
         let slot = &mut *self.slot.lock();
         let (output, bytes) = consume(slot.resource.as_mut()?);
         slot.progress_bytes += bytes;

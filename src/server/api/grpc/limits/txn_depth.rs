@@ -10,7 +10,7 @@ use http::{HeaderMap, HeaderValue};
 use super::request_size::{GRPC_MESSAGE, GRPC_STATUS};
 
 /// The message sent to the client, with the code `InvalidArgument`.
-pub const TOO_DEEP: &str = "etcdserver: too many operations in txn request";
+pub(crate) const TOO_DEEP: &str = "etcdserver: too many operations in txn request";
 /// End of prost's error message, percent-encoded by tonic.
 const PROST_ERROR_SUFFIX: &str = "recursion%20limit%20reached";
 /// Appears in the field path of prost's error if the request is a transaction.
@@ -18,7 +18,7 @@ const TXN_FIELD_PREFIX: &str = "TxnRequest.";
 
 /// Translates a recursion-limit status in a trailers-only response. Other responses cost one header
 /// lookup.
-pub fn translate_headers(headers: &mut HeaderMap) {
+pub(crate) fn translate_headers(headers: &mut HeaderMap) {
     if headers.get(GRPC_STATUS).is_none_or(|code| code.as_bytes() != b"13") {
         return;
     }
@@ -31,11 +31,11 @@ pub fn translate_headers(headers: &mut HeaderMap) {
 
 #[cfg(test)]
 mod tests {
+    use kelson_base::proto::etcdserverpb as pb;
     use prost::Message;
     use tonic::Status;
 
     use super::*;
-    use kelson_base::proto::etcdserverpb as pb;
     use pb::request_op::Request;
 
     /// Encodes a range request nested in `levels` transactions.

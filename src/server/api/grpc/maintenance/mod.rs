@@ -26,7 +26,7 @@ use crate::raft::{self, Node};
 
 pub mod snapshot;
 
-pub use snapshot::{ChunkStream, SnapshotExport, SnapshotExporter, SnapshotSource};
+pub(crate) use snapshot::{ChunkStream, SnapshotExporter, SnapshotSource};
 
 /// The action of an Alarm request with which `kelson migrate` promotes a replica. `member_id` holds
 /// the new revision. etcd and builds without promotion reject the action as unknown.
@@ -43,7 +43,7 @@ pub const ENCRYPTED: &str = "kelson-encrypted";
 /// snapshot. etcd ignores the key.
 pub const UNLESS_ENCRYPTED: &str = "kelson-unless-encrypted";
 /// Error message for a request rejected because of [`UNLESS_ENCRYPTED`].
-pub const ENCRYPTED_MESSAGE: &str = "the member's data is encrypted: pass --encryption-key-file or --encryption-kms to \
+pub(crate) const ENCRYPTED_MESSAGE: &str = "the member's data is encrypted: pass --encryption-key-file or --encryption-kms to \
      encrypt the snapshot, or --in-clear to save it unencrypted";
 
 /// Maximum number of queued hash requests. One hash is computed at a time.
@@ -84,7 +84,7 @@ impl Maintenance {
     ///
     /// # Errors
     /// Fails if the action is unknown or the proposal is not committed in time.
-    pub async fn alarm(&self, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Error> {
+    pub(crate) async fn alarm(&self, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Error> {
         pb::alarm_request::AlarmAction::try_from(request.action).map_err(|_| Error::UnknownAlarmAction)?;
         let ApplyResult { revision, response } = self.node.propose(Command::Alarm(request)).await?;
         let StateResponse::Alarm(alarms) = response? else { unreachable!("Alarm yields a list of alarms") };
@@ -147,7 +147,7 @@ impl Maintenance {
     ///
     /// # Errors
     /// Fails if the revision is compacted or in the future.
-    pub async fn hash_kv(&self, request: pb::HashKvRequest) -> Result<pb::HashKvResponse, Error> {
+    pub(crate) async fn hash_kv(&self, request: pb::HashKvRequest) -> Result<pb::HashKvResponse, Error> {
         let HashKv { hash, compact_revision, revision } =
             match self.node.storage().state.compactions.hash(request.revision).await {
                 Some(hash) => hash,
@@ -162,7 +162,7 @@ impl Maintenance {
     ///
     /// # Errors
     /// Fails if too many requests are queued or the member is shutting down.
-    pub async fn hash(&self) -> Result<pb::HashResponse, Error> {
+    pub(crate) async fn hash(&self) -> Result<pb::HashResponse, Error> {
         let hash = self.hash_at(0, |mvcc| &mvcc.hash_seconds).await?.hash;
         Ok(pb::HashResponse { header: header::current(&self.node), hash })
     }
@@ -171,7 +171,7 @@ impl Maintenance {
     ///
     /// # Errors
     /// Fails if this member is not the leader, the target is not a voter or the transfer times out.
-    pub async fn move_leader(&self, request: pb::MoveLeaderRequest) -> Result<pb::MoveLeaderResponse, Error> {
+    pub(crate) async fn move_leader(&self, request: pb::MoveLeaderRequest) -> Result<pb::MoveLeaderResponse, Error> {
         let status = self.node.status();
         if status.leader != Some(status.member_id) {
             return Err(raft::Error::NotLeader.into());
@@ -191,7 +191,7 @@ impl Maintenance {
     /// # Errors
     /// Fails if the action or target is invalid, a downgrade is already in progress or no leader
     /// responds in time.
-    pub async fn downgrade(&self, request: pb::DowngradeRequest) -> Result<pb::DowngradeResponse, Error> {
+    pub(crate) async fn downgrade(&self, request: pb::DowngradeRequest) -> Result<pb::DowngradeResponse, Error> {
         use pb::downgrade_request::DowngradeAction;
         let action = DowngradeAction::try_from(request.action).map_err(|_| Error::UnknownDowngradeAction)?;
         self.node.read_barrier().await?;
@@ -238,7 +238,7 @@ impl Maintenance {
     ///
     /// # Errors
     /// Fails if a data file or the manifest cannot be written.
-    pub async fn defragment(&self) -> Result<pb::DefragmentResponse, Status> {
+    pub(crate) async fn defragment(&self) -> Result<pb::DefragmentResponse, Status> {
         tracing::info!("starting defragment");
         let meter = self.node.meter();
         let started = meter.clock.now();

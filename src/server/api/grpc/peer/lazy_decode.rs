@@ -16,16 +16,16 @@ const ENVELOPE_TAG: u8 = 0x0a;
 
 /// An encoded peer message.
 #[derive(Clone, Debug, Default)]
-pub struct LazyMessage(Bytes);
+pub(crate) struct LazyMessage(Bytes);
 
 impl LazyMessage {
     /// Wraps an already decoded message by encoding it again.
-    pub fn from_message(message: &impl Message) -> Self {
+    pub(crate) fn from_message(message: &impl Message) -> Self {
         Self(message.encode_to_vec().into())
     }
 
     /// Decodes only the envelope, which names the claimed sender.
-    pub fn envelope(&self) -> Option<Envelope> {
+    pub(crate) fn envelope(&self) -> Option<Envelope> {
         let (prefix, rest) = self.0.split_first_chunk::<2>()?;
         let [ENVELOPE_TAG, len] = *prefix else { return None };
         Envelope::decode(rest.get(..usize::from(len))?).ok()
@@ -35,7 +35,7 @@ impl LazyMessage {
     ///
     /// # Errors
     /// Fails if the message is malformed.
-    pub fn into_decoded<M: Message + Default>(self) -> Result<M, Status> {
+    pub(crate) fn into_decoded<M: Message + Default>(self) -> Result<M, Status> {
         M::decode(self.0).map_err(|error| Status::internal(error.to_string()))
     }
 }

@@ -28,7 +28,7 @@ use crate::lease::Lessor;
 use crate::raft::peer_handler::{Rejection, RequestError};
 use crate::raft::{self, Node, resync};
 
-pub use lazy_decode::LazyMessage;
+pub(crate) use lazy_decode::LazyMessage;
 
 /// Maximum number of queued hash requests.
 const QUEUED_HASHES_MAX: usize = 16;
@@ -52,7 +52,7 @@ impl PeerAuthFlag {
     }
 
     /// Returns true if the connection belongs to an authenticated member.
-    pub fn is_member(&self) -> bool {
+    pub(crate) fn is_member(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }
@@ -93,13 +93,13 @@ impl PeerService {
 
     /// Enables `Health`, which needs the client services.
     #[must_use]
-    pub fn with_health(self, health: HealthSource) -> Self {
+    pub(crate) fn with_health(self, health: HealthSource) -> Self {
         Self { health: Some(health), ..self }
     }
 
     /// Returns a handle that sets `auth_flag` when it authenticates a message.
     #[must_use]
-    pub fn with_auth_flag(&self, auth_flag: PeerAuthFlag) -> Self {
+    pub(crate) fn with_auth_flag(&self, auth_flag: PeerAuthFlag) -> Self {
         Self { auth_flag: Some(auth_flag), ..self.clone() }
     }
 
@@ -132,7 +132,7 @@ impl PeerService {
     ///
     /// # Errors
     /// Fails if the first message is rejected or malformed.
-    pub async fn serve_appends(
+    pub(crate) async fn serve_appends(
         &self,
         mut requests: impl Stream<Item = Result<LazyMessage, Status>> + Send + Unpin + 'static,
     ) -> Result<AppendResponses, Status> {
@@ -175,7 +175,7 @@ impl PeerService {
     ///
     /// # Errors
     /// Fails if the sender is rejected or the outcome of the proposal is unknown.
-    pub async fn serve_proposal(
+    pub(crate) async fn serve_proposal(
         &self,
         request: Request<LazyMessage>,
     ) -> Result<Response<peer::ProposeResponse>, Status> {
@@ -186,7 +186,7 @@ impl PeerService {
     }
 
     /// Serves a multiplexed stream. Replies are sent in completion order.
-    pub fn serve_multiplexed(
+    pub(crate) fn serve_multiplexed(
         &self,
         questions: impl Stream<Item = Result<Question, Status>> + Send + 'static,
     ) -> ReplyStream {

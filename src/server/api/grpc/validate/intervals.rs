@@ -88,7 +88,7 @@ impl<'a> DeletedRanges<'a> {
 ///
 /// # Errors
 /// Returns [`Error::DuplicateKey`].
-pub fn check_branch(ops: &[pb::RequestOp]) -> Result<(), Error> {
+pub(crate) fn check_branch(ops: &[pb::RequestOp]) -> Result<(), Error> {
     // Fast path: a single operation that is not a transaction cannot conflict.
     match ops {
         [] => Ok(()),

@@ -13,7 +13,7 @@ use prost::encoding::encoded_len_varint;
 
 use super::Limits;
 
-pub mod intervals;
+pub(crate) mod intervals;
 
 /// Overhead of etcd's `InternalRaftRequest`: the header (2-byte tag, length, tag, request ID) and
 /// the request's tag. The ID takes 9 or 10 bytes, depending on the member ID. Assuming 9 accepts
@@ -26,7 +26,7 @@ const NAME_BYTES_MAX: usize = 32768;
 /// Metadata key for the client's API version.
 const CLIENT_API_VERSION: HeaderName = HeaderName::from_static("client-api-version");
 /// Metadata key with which a client requires the member to have a leader.
-pub const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
+pub(crate) const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 
 /// An invalid request. The messages are etcd's, without the prefix that `errors` adds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -82,7 +82,7 @@ pub enum Error {
 ///
 /// # Errors
 /// Returns [`Error::ClientApiVersion`] if the value is not UTF-8.
-pub fn client_api_version(metadata: &HeaderMap) -> Result<&str, Error> {
+pub(crate) fn client_api_version(metadata: &HeaderMap) -> Result<&str, Error> {
     match metadata.get(CLIENT_API_VERSION) {
         None => Ok("unknown"),
         Some(version) => std::str::from_utf8(version.as_bytes()).map_err(|_| Error::ClientApiVersion),
@@ -91,7 +91,7 @@ pub fn client_api_version(metadata: &HeaderMap) -> Result<&str, Error> {
 
 /// Returns true if the call must fail on a member without a leader (clientv3's
 /// `WithRequireLeader`).
-pub fn requires_leader(metadata: &HeaderMap) -> bool {
+pub(crate) fn requires_leader(metadata: &HeaderMap) -> bool {
     metadata.get(HAS_LEADER).is_some_and(|value| value.as_bytes() == b"true")
 }
 
@@ -110,7 +110,7 @@ pub fn range(request: &pb::RangeRequest) -> Result<(), Error> {
 ///
 /// # Errors
 /// Returns [`Error::StreamSort`], [`Error::StreamFilter`] or an error from [`range`].
-pub fn range_stream(request: &pb::RangeRequest) -> Result<(), Error> {
+pub(crate) fn range_stream(request: &pb::RangeRequest) -> Result<(), Error> {
     range(request)?;
     let by_key = request.sort_target() == pb::range_request::SortTarget::Key;
     if request.sort_order() != pb::range_request::SortOrder::None && !by_key {
@@ -125,7 +125,7 @@ pub fn range_stream(request: &pb::RangeRequest) -> Result<(), Error> {
 ///
 /// # Errors
 /// Returns [`Error::EmptyKey`], [`Error::ValueProvided`] or [`Error::LeaseProvided`].
-pub fn put(request: &pb::PutRequest) -> Result<(), Error> {
+pub(crate) fn put(request: &pb::PutRequest) -> Result<(), Error> {
     key(&request.key)?;
     if request.ignore_value && !request.value.is_empty() {
         return Err(Error::ValueProvided);
@@ -140,7 +140,7 @@ pub fn put(request: &pb::PutRequest) -> Result<(), Error> {
 ///
 /// # Errors
 /// Returns [`Error::EmptyKey`].
-pub fn delete_range(request: &pb::DeleteRangeRequest) -> Result<(), Error> {
+pub(crate) fn delete_range(request: &pb::DeleteRangeRequest) -> Result<(), Error> {
     key(&request.key)
 }
 
@@ -189,7 +189,7 @@ pub fn name(name: &str) -> Result<(), Error> {
 ///
 /// # Errors
 /// Returns [`Error::LeaseTtlTooLarge`].
-pub fn lease_ttl(seconds: i64) -> Result<(), Error> {
+pub(crate) fn lease_ttl(seconds: i64) -> Result<(), Error> {
     if seconds > TTL_SECONDS_MAX { Err(Error::LeaseTtlTooLarge) } else { Ok(()) }
 }
 

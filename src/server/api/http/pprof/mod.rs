@@ -18,7 +18,7 @@ use prost::Message;
 use super::response::{self, HttpResponse, Query};
 
 /// Path prefix of the endpoints.
-pub const PATH: &str = "/debug/pprof";
+pub(crate) const PATH: &str = "/debug/pprof";
 /// Sampling frequency; the same as Go's.
 const SAMPLES_PER_SECOND: i32 = 100;
 /// Profile duration if the request has no `seconds` parameter.
@@ -33,7 +33,7 @@ const INDEX: &str = "<html><head><title>/debug/pprof/</title></head><body>\n\
      <a href=\"cmdline\">cmdline</a>: the command line<br>\n</body></html>\n";
 
 /// Handles a path under [`PATH`].
-pub async fn handle(path: &str, query: &Query) -> HttpResponse {
+pub(crate) async fn handle(path: &str, query: &Query) -> HttpResponse {
     match path.strip_prefix(PATH).unwrap_or_default() {
         "" | "/" => response::typed(INDEX, "text/html; charset=utf-8"),
         "/cmdline" => response::text(without_passwords(&std::env::args_os().collect::<Vec<_>>()).join("\0")),

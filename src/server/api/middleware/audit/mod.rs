@@ -31,6 +31,13 @@ use bytes::Bytes;
 use http::{HeaderMap, Request, Response};
 use http_body::Frame;
 use http_body_util::BodyExt;
+use kelson_base::clock::Clock;
+use kelson_base::config::{AuditFilter, AuditLog};
+use kelson_base::log_backlog::Unwritten;
+use kelson_base::logging::{RotatingFile, Rotation};
+use kelson_base::member_scope;
+use kelson_base::metrics::code_name;
+use kelson_base::proto::etcdserverpb as pb;
 use parking_lot::Mutex;
 use pb::watch_request::RequestUnion;
 use prost::Message;
@@ -43,13 +50,6 @@ use super::response_body::PREFIX_BYTES;
 use crate::api::grpc::authn::{Authenticator, Credentials};
 use crate::api::grpc::limits::request_size::GRPC_STATUS;
 use crate::api::router::ResponseFuture;
-use kelson_base::clock::Clock;
-use kelson_base::config::{AuditFilter, AuditLog};
-use kelson_base::log_backlog::Unwritten;
-use kelson_base::logging::{RotatingFile, Rotation};
-use kelson_base::member_scope;
-use kelson_base::metrics::code_name;
-use kelson_base::proto::etcdserverpb as pb;
 use writer::{AuditEntry, Backlog, CapturedMessage, Writer, payload};
 
 /// Capacity of the writer's queue.
@@ -63,7 +63,7 @@ const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 /// The audit log of one member.
-pub struct Audit {
+pub(crate) struct Audit {
     access: Arc<Authenticator>,
     message_bytes_max: usize,
     clock: Clock,
@@ -80,7 +80,7 @@ impl Audit {
     ///
     /// # Errors
     /// Fails if the output cannot be opened or the thread cannot be spawned.
-    pub fn open(
+    pub(crate) fn open(
         config: &AuditLog,
         message_bytes_max: usize,
         access: Arc<Authenticator>,
@@ -119,7 +119,7 @@ impl Audit {
 
     /// Serves a call with `serve` and audits it. `is_streaming` is true for a streaming response,
     /// whose result is known only from its trailers.
-    pub fn observe<B>(
+    pub(crate) fn observe<B>(
         self: &Arc<Self>,
         request: Request<B>,
         remote_addr: Option<SocketAddr>,
@@ -146,12 +146,17 @@ impl Audit {
     }
 
     /// Starts to audit a direct call. It has no bodies, so the caller reports its messages.
-    pub fn observe_direct(self: &Arc<Self>, call: &Request<()>) -> Option<ResponseTap> {
+    pub(crate) fn observe_direct(self: &Arc<Self>, call: &Request<()>) -> Option<ResponseTap> {
         self.filter.admits_method(call.uri().path()).then(|| ResponseTap::new(Arc::new(self.begin(call, None)), true))
     }
 
     /// Audits a call that was rejected before it reached a service.
-    pub fn record_rejection(self: &Arc<Self>, call: &Request<()>, remote_addr: Option<SocketAddr>, status: &Status) {
+    pub(crate) fn record_rejection(
+        self: &Arc<Self>,
+        call: &Request<()>,
+        remote_addr: Option<SocketAddr>,
+        status: &Status,
+    ) {
         if self.filter.admits_method(call.uri().path()) {
             self.begin(call, remote_addr).emit(None, 0, code_name(status.code()).into(), status.message().to_owned());
         }
@@ -271,7 +276,7 @@ fn creates_watch(message: &[u8], bytes_max: usize) -> bool {
 
 /// Observes a call's response. A response that is dropped before it is complete is audited as
 /// cancelled.
-pub struct ResponseTap {
+pub(crate) struct ResponseTap {
     call: Arc<Call>,
     is_streaming: bool,
     messages: MessageAssembler,
@@ -291,7 +296,7 @@ impl ResponseTap {
     }
 
     /// Notes the request of a direct call.
-    pub fn on_request(&self, request: &impl Message) {
+    pub(crate) fn on_request(&self, request: &impl Message) {
         let mut captured = CapturedMessage::new(&self.call.audit.backlog);
         let encoded = request.encode_to_vec();
         for part in [&[0][..], &(encoded.len() as u32).to_be_bytes(), &encoded] {
@@ -301,7 +306,7 @@ impl ResponseTap {
     }
 
     /// Notes the revision of a direct call's response.
-    pub fn set_revision(&mut self, revision: i64) {
+    pub(crate) fn set_revision(&mut self, revision: i64) {
         self.revision = revision;
     }
 
@@ -330,7 +335,7 @@ impl ResponseTap {
     }
 
     /// Notes an encoded response.
-    pub fn on_message(&mut self, response: &[u8]) {
+    pub(crate) fn on_message(&mut self, response: &[u8]) {
         self.revision = header_revision(response).unwrap_or(self.revision);
         let (result, error) = match &*self.call.method {
             KEEP_ALIVE => (code_name(Code::Ok).into(), String::new()),
@@ -357,7 +362,7 @@ impl ResponseTap {
     }
 
     /// Emits entries with the call's final status for all requests that are still pending.
-    pub fn finish(&mut self, code: Code, error: &str) {
+    pub(crate) fn finish(&mut self, code: Code, error: &str) {
         self.is_finished = true;
         let pending = std::mem::take(&mut *self.call.pending.lock());
         if pending.is_empty() && !self.has_entry {

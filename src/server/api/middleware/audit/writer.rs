@@ -32,7 +32,7 @@ const CAPTURE_BYTES_MIN: usize = 2048;
 
 /// Counters that bound the audit log's memory use.
 #[derive(Default)]
-pub struct Backlog {
+pub(crate) struct Backlog {
     /// Bytes captured from calls in flight and from queued entries.
     captured: Account,
     /// Dropped entries that have not been reported in the log yet.
@@ -40,15 +40,15 @@ pub struct Backlog {
 }
 
 /// A finished call, or one request on a stream.
-pub struct AuditEntry {
+pub(crate) struct AuditEntry {
     /// Arrival time of the request.
-    pub started_unix_nanos: i128,
+    pub(crate) started_unix_nanos: i128,
     /// Time from request to response.
     pub elapsed: Duration,
     /// The authenticated user, if any.
     pub user: Option<Arc<str>>,
     /// The client's address.
-    pub remote_addr: Option<SocketAddr>,
+    pub(crate) remote_addr: Option<SocketAddr>,
     /// The gRPC method path.
     pub method: Arc<str>,
     /// The request, if it was received.
@@ -63,7 +63,7 @@ pub struct AuditEntry {
 
 /// A possibly truncated copy of a gRPC message and its prefix. Counted in the [`Backlog`] until
 /// dropped.
-pub struct CapturedMessage {
+pub(crate) struct CapturedMessage {
     bytes: Vec<u8>,
     /// Once set, nothing more is appended, so that the copy has no gaps.
     is_truncated: bool,
@@ -72,13 +72,13 @@ pub struct CapturedMessage {
 
 impl CapturedMessage {
     /// Creates an empty capture.
-    pub fn new(backlog: &Backlog) -> Self {
+    pub(crate) fn new(backlog: &Backlog) -> Self {
         Self { bytes: Vec::new(), is_truncated: false, charge: backlog.captured.charge(0) }
     }
 
     /// Appends `part`, up to a total of `bytes_max`. While the audit log is over its memory budget,
     /// the limit is at most `CAPTURE_BYTES_MIN`.
-    pub fn push(&mut self, part: &[u8], bytes_max: usize) {
+    pub(crate) fn push(&mut self, part: &[u8], bytes_max: usize) {
         let is_over_budget = self.charge.account().bytes() > memory_budget::AUDIT.bytes();
         let bytes_max = if is_over_budget { bytes_max.min(CAPTURE_BYTES_MIN) } else { bytes_max };
         let capacity = if self.is_truncated { 0 } else { bytes_max.saturating_sub(self.bytes.len()) };
@@ -89,34 +89,34 @@ impl CapturedMessage {
     }
 
     /// Returns the captured bytes.
-    pub fn bytes(&self) -> &[u8] {
+    pub(crate) fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 }
 
 /// State of the writer thread.
-pub struct Writer {
+pub(crate) struct Writer {
     /// The log file, pipe or standard output.
     pub out: Box<dyn Write + Send>,
     /// Selects the entries to log.
     pub filter: Arc<AuditFilter>,
     /// Holds the count of dropped entries.
-    pub backlog: Arc<Backlog>,
+    pub(crate) backlog: Arc<Backlog>,
     /// Timestamps the notices of dropped entries.
     pub clock: Clock,
     /// One in this many successful calls is logged.
-    pub sample_interval: u64,
+    pub(crate) sample_interval: u64,
     /// Successful calls that have matched the filter.
-    pub successes: u64,
+    pub(crate) successes: u64,
     /// True if the last write failed, as on a full disk, and may have left an unterminated line.
-    pub has_partial_line: bool,
+    pub(crate) has_partial_line: bool,
     /// Limit on the decompressed size of a request.
     pub message_bytes_max: usize,
 }
 
 impl Writer {
     /// Writes entries until all senders are dropped.
-    pub fn run(&mut self, entries: &Receiver<(AuditEntry, Unwritten)>) {
+    pub(crate) fn run(&mut self, entries: &Receiver<(AuditEntry, Unwritten)>) {
         // The first entry's guard makes an exit wait for the whole batch.
         while let Ok((entry, _unwritten)) = entries.recv() {
             let (mut text, mut count) = (String::new(), 0);
@@ -211,7 +211,7 @@ impl Writer {
 
 /// Strips a message's gRPC prefix and decompresses it if needed. An oversized or corrupt payload is
 /// truncated.
-pub fn payload(message: &[u8], bytes_max: usize) -> Cow<'_, [u8]> {
+pub(crate) fn payload(message: &[u8], bytes_max: usize) -> Cow<'_, [u8]> {
     let (prefix, message) = message.split_at(PREFIX_BYTES);
     if prefix[0] == 0 {
         return message.into();

@@ -1,7 +1,7 @@
 //! Serves the direct calls of `client::direct`. They pass the audit log, admission and limits of
 //! `services::client`, and reach the same service methods.
 
-pub mod watch_queue;
+pub(crate) mod watch_queue;
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use http::{Request, Uri};
 use prost::Message;
 use tonic::{Code, Status};
 
-pub use self::watch_queue::WatchReceiver;
+pub(crate) use self::watch_queue::WatchReceiver;
 use kelson_base::proto::etcdserverpb as pb;
 use kelson_store::watch::StreamOptions;
 
@@ -29,7 +29,7 @@ use crate::api::services::client::{ClientServices, WATCH};
 use crate::raft;
 
 /// A request that has one response.
-pub trait Unary: Message + Sized + 'static {
+pub(crate) trait Unary: Message + Sized + 'static {
     /// The gRPC method.
     const PATH: &'static str;
     /// The response, with all its records.
@@ -97,16 +97,16 @@ fn request_stats(request: &impl Message, response: Option<&impl KvResponse>) -> 
 
 /// The services that a direct call uses.
 #[derive(Clone)]
-pub struct Backend(Arc<ClientServices>);
+pub(crate) struct Backend(Arc<ClientServices>);
 
 impl Backend {
     /// Returns `None` for a member of a test cluster, whose pauses and faults act on connections.
-    pub fn new(services: &Services) -> Option<Self> {
+    pub(crate) fn new(services: &Services) -> Option<Self> {
         services.grpc.access.faults().is_none().then(|| Self(services.grpc.clone()))
     }
 
     /// Serves a call to its end.
-    pub async fn serve<Q: Unary>(self, request: Q) -> Result<Q::Response, Status> {
+    pub(crate) async fn serve<Q: Unary>(self, request: Q) -> Result<Q::Response, Status> {
         let mut trackers = Trackers::default();
         let result = match trackers.admit(&self.0, Q::PATH, &request) {
             Ok((credentials, _reservation)) => request.handle(&self, &credentials).await,
@@ -128,7 +128,7 @@ impl Backend {
     }
 
     /// Sends the responses of a watch to `to`, and then the status that has ended it.
-    pub async fn serve_watch(&self, request: pb::WatchRequest, to: &WatchSender) {
+    pub(crate) async fn serve_watch(&self, request: pb::WatchRequest, to: &WatchSender) {
         let mut trackers = Trackers::default();
         let Err(status) = self.forward_watch(request, &mut trackers, to).await;
         trackers.finish(Some(&status));
@@ -191,6 +191,6 @@ impl Trackers {
 }
 
 /// Returns the status of a call to a member that has stopped.
-pub fn stopped() -> Status {
+pub(crate) fn stopped() -> Status {
     grpc::Error::from(raft::Error::Stopped).into()
 }

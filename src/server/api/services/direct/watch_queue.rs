@@ -17,16 +17,16 @@ const QUEUED_BYTES_MAX: usize = 256 << 10;
 type Item = Result<pb::WatchResponse, Status>;
 
 /// The member's end.
-pub struct WatchSender {
+pub(crate) struct WatchSender {
     queue: mpsc::UnboundedSender<(Item, OwnedSemaphorePermit)>,
     free_bytes: Arc<Semaphore>,
 }
 
 /// The caller's end.
-pub struct WatchReceiver(mpsc::UnboundedReceiver<(Item, OwnedSemaphorePermit)>);
+pub(crate) struct WatchReceiver(mpsc::UnboundedReceiver<(Item, OwnedSemaphorePermit)>);
 
 /// Creates an empty queue.
-pub fn new() -> (WatchSender, WatchReceiver) {
+pub(crate) fn new() -> (WatchSender, WatchReceiver) {
     #[expect(clippy::disallowed_methods, reason = "the semaphore bounds the queue")]
     let (queue, receiver) = mpsc::unbounded_channel();
     (WatchSender { queue, free_bytes: Arc::new(Semaphore::new(QUEUED_BYTES_MAX)) }, WatchReceiver(receiver))
@@ -34,14 +34,14 @@ pub fn new() -> (WatchSender, WatchReceiver) {
 
 impl WatchSender {
     /// Waits for space and queues `item`, unless the receiver is gone.
-    pub async fn send(&self, item: Item) {
+    pub(crate) async fn send(&self, item: Item) {
         let bytes = item.as_ref().map_or(0, Message::encoded_len).min(QUEUED_BYTES_MAX);
         let permit = self.free_bytes.clone().acquire_many_owned(bytes as u32).await.expect("it is never closed");
         drop(self.queue.send((item, permit)));
     }
 
     /// Waits until the receiver is gone.
-    pub async fn closed(&self) {
+    pub(crate) async fn closed(&self) {
         self.queue.closed().await;
     }
 }

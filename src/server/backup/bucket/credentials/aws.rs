@@ -33,7 +33,7 @@ const PROFILE_IDENTITIES: [&str; 6] =
 ///
 /// # Errors
 /// Names the variable or file that is unsupported, incomplete or malformed.
-pub fn resolve(env: &mut Environment) -> Result<Identity, String> {
+pub(crate) fn resolve(env: &mut Environment) -> Result<Identity, String> {
     env.alias(SESSION_TOKEN, &["AWS_TOKEN"])?;
     env.alias("AWS_METADATA_ENDPOINT", &["AWS_EC2_METADATA_SERVICE_ENDPOINT"])?;
     check_header_values(env, &[KEY_ID, SECRET, SESSION_TOKEN, "AWS_REGION", "AWS_DEFAULT_REGION"])?;

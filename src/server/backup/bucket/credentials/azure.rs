@@ -36,7 +36,7 @@ const SOURCES: &[Source] = &[
 ///
 /// # Errors
 /// Names the variable that is unsupported, incomplete or malformed.
-pub fn resolve(env: &mut Environment) -> Result<Identity, String> {
+pub(crate) fn resolve(env: &mut Environment) -> Result<Identity, String> {
     env.alias(KEY, &["AZURE_STORAGE_ACCESS_KEY", "AZURE_STORAGE_MASTER_KEY"])?;
     env.alias(SAS, &["AZURE_STORAGE_SAS_KEY"])?;
     env.alias(ENDPOINT, &["AZURE_ENDPOINT"])?;

@@ -36,7 +36,7 @@ const SOURCES: &[Source] = &[
 ///
 /// # Errors
 /// Names the variable or file that is unsupported or malformed.
-pub fn resolve(env: &mut Environment) -> Result<Identity, String> {
+pub(crate) fn resolve(env: &mut Environment) -> Result<Identity, String> {
     env.alias(SERVICE_ACCOUNT, &["GOOGLE_SERVICE_ACCOUNT_PATH"])?;
     if !env.has(SERVICE_ACCOUNT) {
         env.alias(SERVICE_ACCOUNT, &["SERVICE_ACCOUNT"])?;

@@ -4,9 +4,9 @@
 //! machine's identity. Each cloud's module lists the sources in `object_store`'s order, together
 //! with those that only the cloud's own tools support, and turns such a skip into an error.
 
-pub mod aws;
-pub mod azure;
-pub mod google;
+pub(crate) mod aws;
+pub(crate) mod azure;
+pub(crate) mod google;
 #[cfg(test)]
 mod tests;
 
@@ -16,11 +16,11 @@ use super::environment::Environment;
 
 /// The selected identity, for the log.
 #[derive(Debug)]
-pub struct Identity {
+pub(crate) struct Identity {
     /// The kind of credentials.
     pub source: &'static str,
     /// Variables that are set, but belong to sources of lower precedence.
-    pub overridden: Vec<&'static str>,
+    pub(crate) overridden: Vec<&'static str>,
 }
 
 impl From<&'static str> for Identity {

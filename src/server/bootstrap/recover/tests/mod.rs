@@ -262,7 +262,7 @@ async fn start_with_session(session_id: u64, storage: &MemberStorage) -> Arc<Nod
         flusher: Flusher::new(storage.snapshots.clone(), storage.index.clone(), None),
         snapshots: storage.snapshots.clone(),
         disk_space: storage.disk_space.clone(),
-        dial: Arc::new(crate::raft::transport::TcpDialer),
+        dial: Arc::new(crate::raft::transport::dial::TcpDialer),
         links: None,
         on_lease: Box::new(|_| ()),
         metrics: Arc::new(Metrics::new(&Config::for_test())),

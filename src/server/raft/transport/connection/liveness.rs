@@ -37,7 +37,7 @@ pub(super) struct Liveness {
 impl Liveness {
     /// Returns true if this connection could not be opened although `other` was open throughout.
     /// An earlier failure only means that the peer was down.
-    pub fn has_failed_beside(&self, other: &Self) -> bool {
+    pub(crate) fn has_failed_beside(&self, other: &Self) -> bool {
         (1..self.failed_at.load(Relaxed)).contains(&other.opened_at.load(Relaxed))
     }
 }
@@ -50,7 +50,7 @@ pub(super) struct Attempt {
 }
 
 impl Attempt {
-    pub fn start(liveness: Arc<Liveness>) -> Self {
+    pub(crate) fn start(liveness: Arc<Liveness>) -> Self {
         Self { liveness, started_at: tick(), opened_at: None }
     }
 
@@ -61,7 +61,7 @@ impl Attempt {
 
     /// Pings the peer until that fails, and returns the reason. Signals `opened` after the first
     /// response. `received` counts the bytes read from the connection.
-    pub async fn keep_alive(
+    pub(crate) async fn keep_alive(
         mut self,
         mut pings: PingPong,
         received: Arc<AtomicU64>,

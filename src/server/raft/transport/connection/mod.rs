@@ -21,6 +21,8 @@ use futures_util::{FutureExt, Stream, StreamExt};
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
 use http::{HeaderValue, Request, StatusCode, header};
+use kelson_base::proto::peer;
+use kelson_base::task::{self, Task};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::runtime::Handle;
@@ -28,8 +30,6 @@ use tokio::sync::oneshot;
 use tonic::{Code, Status};
 
 use super::conn_stats::MeteredStream;
-use kelson_base::proto::peer;
-use kelson_base::task::{self, Task};
 use liveness::{Attempt, Liveness};
 use mux::Mux;
 
@@ -178,12 +178,12 @@ impl Connection {
     }
 
     /// Returns true if this connection cannot be opened, although `other` is open.
-    pub fn has_failed_beside(&self, other: &Self) -> bool {
+    pub(crate) fn has_failed_beside(&self, other: &Self) -> bool {
         self.liveness.has_failed_beside(&other.liveness)
     }
 
     /// Returns a number that grows while bulk data arrives at the peer. See [`progress`].
-    pub fn progress(&self) -> u64 {
+    pub(crate) fn progress(&self) -> u64 {
         self.progress_reports.load(Ordering::Relaxed)
     }
 
@@ -191,7 +191,7 @@ impl Connection {
     ///
     /// # Errors
     /// Fails if the peer is unreachable, rejects the request, or disconnects before it responds.
-    pub async fn unary<Q: UnaryRequest>(&self, request: &Q) -> Result<Q::Response, CallError> {
+    pub(crate) async fn unary<Q: UnaryRequest>(&self, request: &Q) -> Result<Q::Response, CallError> {
         let frame = encode_frame(request);
         let (mut requests, responses) = self.call(Q::METHOD, frame.len() >= BULK_BYTES_MIN).await?;
         requests.0.send_data(frame, true).map_err(|error| CallError::Unknown(unavailable(&error)))?;
@@ -203,7 +203,7 @@ impl Connection {
     ///
     /// # Errors
     /// See [`Connection::unary`].
-    pub async fn unary_multiplexed<Q: UnaryRequest>(&self, request: &Q) -> Result<Q::Response, CallError> {
+    pub(crate) async fn unary_multiplexed<Q: UnaryRequest>(&self, request: &Q) -> Result<Q::Response, CallError> {
         if mux::MULTIPLEXED_METHODS.contains(&Q::METHOD) {
             let Session { mut sender, mux, .. } = self.ready_session().await.map_err(CallError::NotSent)?;
             let receiver = mux.send(request, &self.runtime, || start_call(&mut sender, mux::STREAM_METHOD))?;
@@ -220,7 +220,7 @@ impl Connection {
     ///
     /// # Errors
     /// Fails if the peer is unreachable.
-    pub async fn streaming<Q, A>(
+    pub(crate) async fn streaming<Q, A>(
         &self,
         method: &str,
         requests: impl Stream<Item = Q> + Send + 'static,
@@ -269,7 +269,7 @@ impl Connection {
     }
 
     /// Makes later calls use a new connection. Calls in flight continue on the old one.
-    pub fn reset(&self) {
+    pub(crate) fn reset(&self) {
         drop(self.current.lock().take());
     }
 
@@ -328,7 +328,7 @@ fn start_call<A>(sender: &mut SendRequest<Bytes>, method: &str) -> Result<(Reque
 }
 
 /// Encodes a message with its gRPC prefix.
-pub fn encode_frame(message: &impl Message) -> Bytes {
+pub(crate) fn encode_frame(message: &impl Message) -> Bytes {
     let len = message.encoded_len();
     let mut frame = BytesMut::with_capacity(PREFIX_BYTES + len);
     frame.put_u8(0);
@@ -384,7 +384,7 @@ impl<A: Message + Default> ResponseStream<A> {
     ///
     /// # Errors
     /// Fails if the call fails, or does not have exactly one response.
-    pub async fn single(mut self) -> Result<A, Status> {
+    pub(crate) async fn single(mut self) -> Result<A, Status> {
         let response = self.next().await.unwrap_or_else(|| Err(Status::internal("no response")))?;
         match self.next().await {
             None => Ok(response),

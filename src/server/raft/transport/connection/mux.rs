@@ -20,16 +20,16 @@ use tonic::{Code, Status};
 use super::{CallError, RequestSink, ResponseStream, UnaryRequest, encode_frame, unavailable};
 
 /// The methods that are multiplexed. Their requests must be small and idempotent.
-pub const MULTIPLEXED_METHODS: [&str; 3] = ["Confirm", "ReadIndex", "Renew"];
+pub(crate) const MULTIPLEXED_METHODS: [&str; 3] = ["Confirm", "ReadIndex", "Renew"];
 /// The streaming method that carries the multiplexed requests.
-pub const STREAM_METHOD: &str = "Talk";
+pub(crate) const STREAM_METHOD: &str = "Talk";
 
 /// The reply to a request, or the error that ended the stream.
 type ReplyResult = Result<peer::Reply, Status>;
 
 /// The multiplexer of one connection.
 #[derive(Default)]
-pub struct Mux {
+pub(crate) struct Mux {
     /// Locked to send a request and to dispatch a reply.
     state: Mutex<State>,
 }
@@ -59,7 +59,7 @@ impl Mux {
     ///
     /// # Errors
     /// Fails if the connection is broken.
-    pub fn send<Q: UnaryRequest>(
+    pub(crate) fn send<Q: UnaryRequest>(
         self: &Arc<Self>,
         request: &Q,
         runtime: &Handle,
@@ -131,7 +131,7 @@ async fn read_replies(mux: Weak<Mux>, mut replies: ResponseStream<peer::Reply>) 
 }
 
 /// Decodes a reply into its response message or error status.
-pub fn decode_reply<A: Message + Default>(reply: peer::Reply) -> Result<A, Status> {
+pub(crate) fn decode_reply<A: Message + Default>(reply: peer::Reply) -> Result<A, Status> {
     if reply.code != i32::from(Code::Ok) {
         return Err(Status::new(Code::from(reply.code), reply.reason));
     }

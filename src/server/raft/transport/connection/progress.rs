@@ -35,7 +35,7 @@ impl ReceivedBytes {
 
     /// Returns the responses to a `Progress` request. The caller is anonymous, so a connection gets
     /// them only once.
-    pub fn take_reports(&self) -> Option<impl Stream<Item = ()> + Send + use<>> {
+    pub(crate) fn take_reports(&self) -> Option<impl Stream<Item = ()> + Send + use<>> {
         Some(stream::unfold(self.0.lock().take()?, |received| async move {
             loop {
                 let before = received.get();
@@ -56,7 +56,7 @@ pub(super) async fn count_reports(mut reports: ResponseStream<()>, count: Arc<At
 }
 
 /// Awaits `work`, or returns `None` after a full `timeout` in which `progress` has not changed.
-pub async fn unless_stalled<T>(
+pub(crate) async fn unless_stalled<T>(
     timeout: Duration,
     progress: impl Fn() -> u64,
     mut work: impl Future<Output = T> + Unpin,

@@ -94,7 +94,7 @@ pub struct Peer {
     /// Clock time of the last response, in milliseconds plus one. 0 means never.
     last_response_ms: AtomicU64,
     /// The last successful heartbeat: the leader's vote and the peer's matching log ID.
-    pub heartbeat_ack: channel::Sender<Option<(Vote, Option<LogId>)>>,
+    pub(crate) heartbeat_ack: channel::Sender<Option<(Vote, Option<LogId>)>>,
     /// Set when the log is no longer retained for the peer, so that it must get a snapshot.
     pub needs_snapshot: AtomicBool,
     /// The acknowledgements of all members.
@@ -105,7 +105,7 @@ pub struct Peer {
     /// The lineage of the process that last responded at the peer's address.
     lineage: Mutex<Option<Lineage>>,
     /// True if the peer rejected the last snapshot for lack of disk space.
-    pub is_out_of_space: AtomicBool,
+    pub(crate) is_out_of_space: AtomicBool,
     is_disk_hung: AtomicBool,
     is_outdated: AtomicBool,
     is_encrypted: AtomicBool,
@@ -173,14 +173,14 @@ impl Peer {
     }
 
     /// Returns the envelope for a message to this peer.
-    pub fn envelope(&self) -> Option<Envelope> {
+    pub(crate) fn envelope(&self) -> Option<Envelope> {
         let Identity { member_id: from, cluster_id, .. } = *self.identity;
         let is_bootstrapping = self.identity.history_id() == 0;
         Some(Envelope { cluster_id, from, to: self.id, group: GROUP, secret: self.secret, is_bootstrapping })
     }
 
     /// Returns true if the peer has confirmed `secret` as its own.
-    pub fn is_secret_verified(&self, secret: u64) -> bool {
+    pub(crate) fn is_secret_verified(&self, secret: u64) -> bool {
         *self.verified_secret.lock() == Some(secret)
     }
 
@@ -191,7 +191,7 @@ impl Peer {
     ///
     /// # Errors
     /// Fails if the peer does not respond.
-    pub async fn verify_secret(self: &Arc<Self>, secret: u64) -> Result<bool, CallError> {
+    pub(crate) async fn verify_secret(self: &Arc<Self>, secret: u64) -> Result<bool, CallError> {
         {
             let mut unverified_secrets = self.unverified_secrets.lock();
             if !unverified_secrets.contains(&secret) {
@@ -280,7 +280,7 @@ impl Peer {
     }
 
     /// Returns true if the peer's release is too old, as of the last handshake or probe.
-    pub fn is_outdated(&self) -> bool {
+    pub(crate) fn is_outdated(&self) -> bool {
         self.is_outdated.load(Ordering::Acquire)
     }
 
@@ -305,12 +305,12 @@ impl Peer {
     }
 
     /// Returns the peer's last known lineage, if it has one.
-    pub fn lineage(&self) -> Option<Lineage> {
+    pub(crate) fn lineage(&self) -> Option<Lineage> {
         self.lineage.lock().clone()
     }
 
     /// Returns true if the peer's data belongs to another history than this member's.
-    pub fn has_other_history(&self) -> bool {
+    pub(crate) fn has_other_history(&self) -> bool {
         self.identity.conflicts_with(self.lineage.lock().as_ref())
     }
 
@@ -322,22 +322,22 @@ impl Peer {
     }
 
     /// Returns true if the peer encrypts its data, as of the last handshake.
-    pub fn is_encrypted(&self) -> bool {
+    pub(crate) fn is_encrypted(&self) -> bool {
         self.is_encrypted.load(Ordering::Acquire)
     }
 
     /// Returns true if some handshake since this member started has shown the peer without encryption.
-    pub fn was_unencrypted(&self) -> bool {
+    pub(crate) fn was_unencrypted(&self) -> bool {
         self.was_unencrypted.load(Ordering::Acquire)
     }
 
     /// Returns the peer's origin, as of the last handshake.
-    pub fn origin(&self) -> Option<Origin> {
+    pub(crate) fn origin(&self) -> Option<Origin> {
         *self.origin.lock()
     }
 
     /// Returns true if the peer and this member were restored from different snapshots.
-    pub fn has_other_origin(&self) -> bool {
+    pub(crate) fn has_other_origin(&self) -> bool {
         self.identity.origin.get().is_some_and(|own| self.origin().is_some_and(|theirs| theirs != *own))
     }
 
@@ -358,24 +358,24 @@ impl Peer {
     ///
     /// # Errors
     /// [`Malformed`] if the term is implausible.
-    pub fn check_term(&self, vote: Option<&peer::Ballot>) -> Result<(), Malformed> {
+    pub(crate) fn check_term(&self, vote: Option<&peer::Ballot>) -> Result<(), Malformed> {
         self.identity.check_term(vote)
     }
 
     /// Returns the time since the peer's last response, or `None` if it has never responded.
-    pub fn time_since_response(&self) -> Option<Duration> {
+    pub(crate) fn time_since_response(&self) -> Option<Duration> {
         let response_ms = self.last_response_ms.load(Ordering::Relaxed).checked_sub(1)?;
         Some(self.clock.now().saturating_sub(Duration::from_millis(response_ms)))
     }
 
     /// Returns true if the peer has responded to any call within `period`.
-    pub fn has_responded_within(&self, period: Duration) -> bool {
+    pub(crate) fn has_responded_within(&self, period: Duration) -> bool {
         self.time_since_response().is_some_and(|elapsed| elapsed < period)
     }
 
     /// Returns true if the peer has responded, and has neither disconnected nor missed a probe
     /// since. Unlike the age of a response, this also suits followers, which seldom call each other.
-    pub fn is_reachable(&self) -> bool {
+    pub(crate) fn is_reachable(&self) -> bool {
         self.stats.is_active() && self.connected_for().is_some()
     }
 
@@ -391,13 +391,13 @@ impl Peer {
     }
 
     /// Returns true if the last connection to the peer closed less than `period` ago.
-    pub fn has_disconnected_within(&self, period: Duration) -> bool {
+    pub(crate) fn has_disconnected_within(&self, period: Duration) -> bool {
         self.stats.disconnected_for().is_some_and(|elapsed| elapsed < period)
     }
 
     /// Reconnects to a disconnected peer. Returns true if its host refuses the connection, which
     /// suggests that the process has exited. The peer's other URLs get a short time to accept.
-    pub async fn refuses_redial(&self) -> bool {
+    pub(crate) async fn refuses_redial(&self) -> bool {
         if self.is_connected() || !self.is_outbound_open() {
             return false;
         }
@@ -419,20 +419,20 @@ impl Peer {
     }
 
     /// Records that the peer has responded.
-    pub fn record_response(&self) {
+    pub(crate) fn record_response(&self) {
         self.last_response_ms.store(self.clock.now().as_millis() as u64 + 1, Ordering::Relaxed);
         self.stats.activate();
     }
 
     /// Records the round-trip time of a request sent at `started`.
-    pub fn record_round_trip(&self, started: Duration) {
+    pub(crate) fn record_round_trip(&self, started: Duration) {
         let took = self.clock.now().saturating_sub(started);
         self.metrics.round_trip_seconds.observe(took.as_secs_f64());
     }
 
     /// Records that a heartbeat is being sent, or that an acknowledged entry replaces it. Warns if it
     /// is late, which means that the local member is overloaded, not the peer.
-    pub fn record_heartbeat(&self, now: Duration) {
+    pub(crate) fn record_heartbeat(&self, now: Duration) {
         let before = self.last_heartbeat_ms.swap(now.as_millis() as u64 + 1, Ordering::Relaxed);
         let gap = now.saturating_sub(Duration::from_millis(before.saturating_sub(1)));
         // A longer gap means that this member was not the leader in between.
@@ -453,22 +453,22 @@ impl Peer {
     }
 
     /// Returns the timeout for a heartbeat response.
-    pub fn heartbeat_timeout(&self) -> Duration {
+    pub(crate) fn heartbeat_timeout(&self) -> Duration {
         self.heartbeat_interval * HEARTBEAT_TIMEOUT_INTERVALS
     }
 
     /// Returns the clock time, for [`Peer::record_round_trip`].
-    pub fn now(&self) -> Duration {
+    pub(crate) fn now(&self) -> Duration {
         self.clock.now()
     }
 
     /// Returns false if a test has cut the link to the peer.
-    pub fn is_outbound_open(&self) -> bool {
+    pub(crate) fn is_outbound_open(&self) -> bool {
         self.links.as_ref().is_none_or(|links| links.is_open(self.identity.member_id, self.id))
     }
 
     /// Returns false if a test has cut the link from the peer.
-    pub fn is_inbound_open(&self) -> bool {
+    pub(crate) fn is_inbound_open(&self) -> bool {
         self.links.as_ref().is_none_or(|links| links.is_open(self.id, self.identity.member_id))
     }
 
@@ -484,12 +484,12 @@ impl Peer {
     }
 
     /// Returns true if entries currently take another connection than their own.
-    pub fn uses_fallback(&self) -> bool {
+    pub(crate) fn uses_fallback(&self) -> bool {
         !std::ptr::eq(self.usable(&self.entries), &self.entries)
     }
 
     /// Returns a number that grows while entries arrive at the peer.
-    pub fn append_progress(&self) -> u64 {
+    pub(crate) fn append_progress(&self) -> u64 {
         self.usable(&self.entries).progress()
     }
 
@@ -517,17 +517,17 @@ impl Peer {
     }
 
     /// Records whether the peer reports a hung disk.
-    pub fn set_disk_hung(&self, is_hung: bool) {
+    pub(crate) fn set_disk_hung(&self, is_hung: bool) {
         self.is_disk_hung.store(is_hung, Ordering::Relaxed);
     }
 
     /// Returns true if the peer last reported a hung disk.
-    pub fn is_disk_hung(&self) -> bool {
+    pub(crate) fn is_disk_hung(&self) -> bool {
         self.is_disk_hung.load(Ordering::Relaxed)
     }
 
     /// Records that a transfer of entries or of a snapshot broke off, and warns if that repeats.
-    pub fn record_broken_transfer(&self, reason: &dyn std::fmt::Display) {
+    pub(crate) fn record_broken_transfer(&self, reason: &dyn std::fmt::Display) {
         let restarts = self.broken_transfers.fetch_add(1, Ordering::Relaxed) + 1;
         if restarts > 1 && restarts.is_power_of_two() {
             let member = format!("{:x}", self.id);
@@ -536,7 +536,7 @@ impl Peer {
     }
 
     /// Records that the peer has everything that was sent to it.
-    pub fn record_finished_transfer(&self) {
+    pub(crate) fn record_finished_transfer(&self) {
         self.broken_transfers.store(0, Ordering::Relaxed);
     }
 
@@ -545,7 +545,7 @@ impl Peer {
     ///
     /// # Errors
     /// Fails if the peer rejects the request or does not respond within `timeout`.
-    pub async fn call_control<Q: UnaryRequest>(
+    pub(crate) async fn call_control<Q: UnaryRequest>(
         &self,
         timeout: Duration,
         request: &Q,
@@ -562,7 +562,7 @@ impl Peer {
     ///
     /// # Errors
     /// See [`Peer::call_control`].
-    pub async fn request_vote(
+    pub(crate) async fn request_vote(
         &self,
         timeout: Duration,
         request: &peer::VoteRequest,
@@ -582,7 +582,7 @@ impl Peer {
     ///
     /// # Errors
     /// See [`Peer::call_control`].
-    pub async fn call_entries<Q: UnaryRequest>(
+    pub(crate) async fn call_entries<Q: UnaryRequest>(
         &self,
         timeout: Duration,
         request: &Q,
@@ -596,7 +596,7 @@ impl Peer {
     ///
     /// # Errors
     /// Fails if no connection is established within `timeout`.
-    pub async fn append(
+    pub(crate) async fn append(
         &self,
         timeout: Duration,
         requests: impl Stream<Item = peer::AppendRequest> + Send + 'static,
@@ -611,7 +611,7 @@ impl Peer {
     ///
     /// # Errors
     /// See [`Peer::call_control`].
-    pub async fn send_file(
+    pub(crate) async fn send_file(
         &self,
         timeout: Duration,
         chunks: impl Stream<Item = peer::SnapshotRequest> + Send + 'static,
@@ -693,7 +693,7 @@ impl Peer {
 
     /// Records a failed call: counts transport errors, and warns and redials if the peer rejects
     /// this member.
-    pub fn record_failure(&self, failure: &CallError) {
+    pub(crate) fn record_failure(&self, failure: &CallError) {
         if failure.is_transport_error() {
             self.metrics.sent_failures.inc();
         }
@@ -762,7 +762,7 @@ fn new_connection(
 ///
 /// # Errors
 /// Fails if no member responds at `urls` within `timeout`.
-pub async fn fetch_members(
+pub(crate) async fn fetch_members(
     dial: Arc<dyn Dial>,
     urls: Vec<String>,
     linearizable: bool,
@@ -794,7 +794,7 @@ pub async fn call_once<Q: UnaryRequest>(
 }
 
 /// Returns a connection to the member at `urls`, for a caller that has not started Raft yet.
-pub fn connection_to(dial: Arc<dyn Dial>, urls: Vec<String>) -> Connection {
+pub(crate) fn connection_to(dial: Arc<dyn Dial>, urls: Vec<String>) -> Connection {
     new_connection(dial, Arc::new(Addresses::new(urls)), None, None, RefusedAt::default())
 }
 

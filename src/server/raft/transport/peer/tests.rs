@@ -14,8 +14,9 @@ use tokio::io::{DuplexStream, duplex};
 use super::*;
 use crate::raft::transport::connection::encode_frame;
 use crate::raft::transport::dial::RESPONSE_TIMEOUT_MIN;
+use crate::raft::transport::dial::TcpDialer;
 use crate::raft::transport::tests::peers;
-use crate::raft::transport::{DialFuture, Io, TcpDialer};
+use crate::raft::transport::{DialFuture, Io};
 
 /// Responds to every request with an empty message and the gRPC status `code`.
 async fn serve_empty(server_io: DuplexStream, code: &'static str) {

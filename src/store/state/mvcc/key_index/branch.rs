@@ -11,31 +11,34 @@ use super::sparse::take_exact;
 use super::stats::{Bounds, Stats};
 
 /// The most children per branch. Small in tests, like the leaf size.
-pub const BRANCH_MAX: Tunable<usize> = Tunable::new(64, 4);
+pub(crate) const BRANCH_MAX: Tunable<usize> = Tunable::new(64, 4);
 
 /// As with leaves, siblings are merged if the result is at most three quarters full.
-pub fn merged_branch_max() -> usize {
+pub(crate) fn merged_branch_max() -> usize {
     BRANCH_MAX.get() / 4 * 3
 }
 
 /// Subtrees of one height, in key order, with separators between them.
 #[derive(Clone, Debug)]
-pub struct Branch {
+pub(crate) struct Branch {
     /// One fewer than there are children.
-    pub separators: Arc<Separators>,
+    pub(crate) separators: Arc<Separators>,
     /// Never empty, except temporarily during compaction.
     pub children: Vec<Subtree>,
 }
 
 impl Branch {
     /// Returns the sum of the children's statistics.
-    pub fn stats(&self) -> Stats {
+    pub(crate) fn stats(&self) -> Stats {
         self.children.iter().fold(Stats::default(), |sum, child| sum.plus(&child.stats))
     }
 
     /// Yields the position of each child that may hold keys in `bounds`, with the bounds that still
     /// apply to that child.
-    pub fn positions<'a>(&self, bounds: Bounds<'a>) -> impl DoubleEndedIterator<Item = (usize, Bounds<'a>)> + use<'a> {
+    pub(crate) fn positions<'a>(
+        &self,
+        bounds: Bounds<'a>,
+    ) -> impl DoubleEndedIterator<Item = (usize, Bounds<'a>)> + use<'a> {
         let first = bounds.lower.map_or(0, |key| self.separators.child_position(key));
         let last =
             bounds.upper.map_or(self.children.len().saturating_sub(1), |key| self.separators.child_position(key));
@@ -48,7 +51,7 @@ impl Branch {
     }
 
     /// Like [`Branch::positions`], but yields the children.
-    pub fn children_in<'s, 'b>(
+    pub(crate) fn children_in<'s, 'b>(
         &'s self,
         bounds: Bounds<'b>,
     ) -> impl DoubleEndedIterator<Item = (&'s Subtree, Bounds<'b>)> + use<'s, 'b> {
@@ -57,7 +60,7 @@ impl Branch {
 
     /// Inserts the right half of the split child `pos`. If this branch then overflows, splits it
     /// too and returns its right half.
-    pub fn insert(&mut self, pos: usize, split: Split) -> Option<RightHalf<Self>> {
+    pub(crate) fn insert(&mut self, pos: usize, split: Split) -> Option<RightHalf<Self>> {
         self.separators = Arc::new(self.separators.with_inserted(pos, &split.separator));
         if self.children.len() == self.children.capacity() {
             self.children.reserve_exact(GROWTH_STEP);
@@ -77,7 +80,7 @@ impl Branch {
     }
 
     /// Drops empty children and merges small siblings. May leave the branch empty.
-    pub fn merge_small_children(&mut self) {
+    pub(crate) fn merge_small_children(&mut self) {
         let can_merge = |pair: &[Subtree]| pair[0].can_merge_with(&pair[1]);
         if !self.children.iter().any(Subtree::is_empty) && !self.children.windows(2).any(can_merge) {
             return;

@@ -16,14 +16,14 @@ impl<'a> Entry<'a> {
 
     /// Returns the length of the key.
     #[inline]
-    pub fn key_len(self) -> usize {
+    pub(crate) fn key_len(self) -> usize {
         self.leaf.keys.len_of(self.pos)
     }
 
     /// Returns the newest version, which may be a tombstone. That takes a checksum of the key, so
     /// scans prefer [`Entry::newest_revision`].
     #[inline]
-    pub fn newest(self) -> Version {
+    pub(crate) fn newest(self) -> Version {
         self.deleted_at()
             .map(|revision| self.tombstone(revision))
             .or_else(|| self.newest_stored())
@@ -32,7 +32,7 @@ impl<'a> Entry<'a> {
 
     /// Returns the revision of the newest version.
     #[inline]
-    pub fn newest_revision(self) -> Revision {
+    pub(crate) fn newest_revision(self) -> Revision {
         self.deleted_at().unwrap_or_else(|| self.newest().revision())
     }
 
@@ -61,30 +61,30 @@ impl<'a> Entry<'a> {
 
     /// Returns true unless the key is deleted.
     #[inline]
-    pub fn is_live(self) -> bool {
+    pub(crate) fn is_live(self) -> bool {
         is_bit_set(self.leaf.live, self.pos)
     }
 
     /// Returns the newest version, unless the key is deleted.
     #[inline]
-    pub fn live(self) -> Option<Version> {
+    pub(crate) fn live(self) -> Option<Version> {
         self.is_live().then(|| self.newest_stored())?
     }
 
     /// Returns the size of the newest record, or 0 if the key is deleted.
-    pub fn live_bytes(self) -> u64 {
+    pub(crate) fn live_bytes(self) -> u64 {
         self.live().map_or(0, |version| version.size.into())
     }
 
     /// Returns the version visible at `at_rev`, if the key existed then.
     #[inline]
-    pub fn live_at(self, at_rev: i64) -> Option<Version> {
+    pub(crate) fn live_at(self, at_rev: i64) -> Option<Version> {
         self.live_before(Revision { main: at_rev, sub: i64::MAX })
     }
 
     /// Returns the version visible just before `revision`, if the key existed then.
     #[inline]
-    pub fn live_before(self, revision: Revision) -> Option<Version> {
+    pub(crate) fn live_before(self, revision: Revision) -> Option<Version> {
         if self.deleted_at().is_some_and(|deleted| deleted < revision) {
             return None;
         }
@@ -92,19 +92,19 @@ impl<'a> Entry<'a> {
     }
 
     /// Returns true if the key existed at `at_rev`.
-    pub fn exists_at(self, at_rev: i64) -> bool {
+    pub(crate) fn exists_at(self, at_rev: i64) -> bool {
         self.live_at(at_rev).is_some()
     }
 
     /// Returns the newest version at or before `at_rev`, which may be a tombstone.
     #[inline]
-    pub fn version_at(self, at_rev: i64) -> Option<Version> {
+    pub(crate) fn version_at(self, at_rev: i64) -> Option<Version> {
         self.version_before(Revision { main: at_rev, sub: i64::MAX })
     }
 
     /// Returns the newest version older than `revision`.
     #[inline]
-    pub fn version_before(self, revision: Revision) -> Option<Version> {
+    pub(crate) fn version_before(self, revision: Revision) -> Option<Version> {
         if let Some(deleted) = self.deleted_at().filter(|deleted| *deleted < revision) {
             return Some(self.tombstone(deleted));
         }
@@ -117,12 +117,12 @@ impl<'a> Entry<'a> {
     /// Returns true if the key is deleted or has older versions, so that compaction may reclaim
     /// something.
     #[inline]
-    pub fn is_stale(self) -> bool {
+    pub(crate) fn is_stale(self) -> bool {
         is_bit_set(!self.leaf.live | self.leaf.versions.older.bits(), self.pos)
     }
 
     /// Iterates over all versions, newest first.
-    pub fn versions(self) -> impl Iterator<Item = Version> + use<'a> {
+    pub(crate) fn versions(self) -> impl Iterator<Item = Version> + use<'a> {
         let tombstone = self.deleted_at().map(|revision| self.tombstone(revision));
         tombstone
             .into_iter()
@@ -132,7 +132,7 @@ impl<'a> Entry<'a> {
 
     /// Visits the versions in `revisions`, newest first, decoding few others.
     #[inline]
-    pub fn for_each_version_in(self, revisions: &Range<Revision>, mut visit: impl FnMut(Version)) {
+    pub(crate) fn for_each_version_in(self, revisions: &Range<Revision>, mut visit: impl FnMut(Version)) {
         if let Some(deleted) = self.deleted_at().filter(|deleted| revisions.contains(deleted)) {
             visit(self.tombstone(deleted));
         }
@@ -140,7 +140,7 @@ impl<'a> Entry<'a> {
     }
 
     /// Like [`Entry::for_each_version_in`], but cheaper, for a caller that needs only the revisions.
-    pub fn for_each_revision_in(self, revisions: &Range<Revision>, mut visit: impl FnMut(Revision)) {
+    pub(crate) fn for_each_revision_in(self, revisions: &Range<Revision>, mut visit: impl FnMut(Revision)) {
         if let Some(deleted) = self.deleted_at().filter(|deleted| revisions.contains(deleted)) {
             visit(deleted);
         }
@@ -162,7 +162,7 @@ impl<'a> Entry<'a> {
     /// Returns the revision before which a compaction at `at_rev` drops all versions, or `None` if
     /// it drops none. As in etcd's `keyIndex.compact`, only the newest of the versions at or before
     /// `at_rev` is kept, and not even that if it is a tombstone before `at_rev`.
-    pub fn garbage_end(self, at_rev: i64) -> Option<Revision> {
+    pub(crate) fn garbage_end(self, at_rev: i64) -> Option<Revision> {
         let survivor = self.is_stale().then(|| self.version_at(at_rev))??;
         let mut end = survivor.revision();
         end.sub += i64::from(survivor.is_tombstone_before(at_rev));

@@ -17,7 +17,7 @@ const RUN_MAX: Tunable<usize> = Tunable::new(128, 4);
 
 /// Key creations and deletions in revision order.
 #[derive(Clone, Debug, Default)]
-pub struct KeyCountLog {
+pub(crate) struct KeyCountLog {
     /// The log is complete for main revisions above this one.
     since: i64,
     /// The newest run, which is still being appended to.
@@ -52,7 +52,7 @@ impl HasRevision for Arc<Run> {
 impl KeyCountLog {
     /// Logs that `key` was created or deleted at revision `main`, which must not precede any logged
     /// revision.
-    pub fn push(&mut self, key: &[u8], main: i64, created: bool) {
+    pub(crate) fn push(&mut self, key: &[u8], main: i64, created: bool) {
         debug_assert!(self.open.main <= main, "the log is in revision order");
         if self.open.len == RUN_MAX.get() {
             let mut full = std::mem::take(&mut self.open);
@@ -66,24 +66,24 @@ impl KeyCountLog {
     }
 
     /// Records that the log lacks an item of revision `main`.
-    pub fn omit(&mut self, main: i64) {
+    pub(crate) fn omit(&mut self, main: i64) {
         self.since = self.since.max(main);
     }
 
     /// Returns the approximate memory used.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         let runs = self.full.iter().map(|run| size_of::<Run>() + run.bytes.capacity());
         self.full.bytes() + self.open.bytes.capacity() + runs.sum::<usize>()
     }
 
     /// Returns true if the log has every item newer than `at_rev`.
-    pub fn covers(&self, at_rev: i64) -> bool {
+    pub(crate) fn covers(&self, at_rev: i64) -> bool {
         self.since <= at_rev
     }
 
     /// Returns the number of items newer than `at_rev`, rounded up to whole runs. Stops counting
     /// above `max`.
-    pub fn count_newer(&self, at_rev: i64, max: u64) -> usize {
+    pub(crate) fn count_newer(&self, at_rev: i64, max: u64) -> usize {
         if self.open.main <= at_rev {
             return 0;
         }
@@ -92,7 +92,7 @@ impl KeyCountLog {
 
     /// Returns creations minus deletions after `at_rev`, among the keys that satisfy `is_selected`.
     /// The log must [cover](Self::covers) `at_rev`.
-    pub fn net_created_since(&self, at_rev: i64, is_selected: impl Fn(&[u8]) -> bool) -> i64 {
+    pub(crate) fn net_created_since(&self, at_rev: i64, is_selected: impl Fn(&[u8]) -> bool) -> i64 {
         debug_assert!(self.covers(at_rev), "the log covers revision {at_rev}");
         let newer = self.full.iter().take_while(|run| run.main > at_rev);
         let mut net_created = 0;
@@ -108,7 +108,7 @@ impl KeyCountLog {
 
     /// Removes the runs that are entirely at or before `at_rev`. Drop the result outside any lock.
     #[must_use]
-    pub fn prune(&mut self, at_rev: i64) -> impl Sized + use<> {
+    pub(crate) fn prune(&mut self, at_rev: i64) -> impl Sized + use<> {
         self.since = self.since.max(at_rev);
         self.full.remove_up_to(at_rev, |_| false)
     }
@@ -116,7 +116,7 @@ impl KeyCountLog {
     /// Removes all but about the newest `max` items. Any revision that this leaves uncovered has
     /// more than `max` newer items. Drop the result outside any lock.
     #[must_use]
-    pub fn trim(&mut self, max: u64) -> impl Sized + use<> {
+    pub(crate) fn trim(&mut self, max: u64) -> impl Sized + use<> {
         let runs = max.div_ceil(RUN_MAX.get() as u64) as usize;
         let oldest = self.full.iter().nth(runs).map(|run| run.main);
         oldest.map(|at_rev| self.prune(at_rev))

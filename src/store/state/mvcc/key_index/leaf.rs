@@ -17,7 +17,7 @@ use super::tombstones::Tombstones;
 use super::versions::{Garbage, OlderVersions};
 
 /// The most entries per leaf. Tests use small nodes, so that a few keys make a deep tree.
-pub const LEAF_MAX: Tunable<usize> = Tunable::new(64, 8);
+pub(crate) const LEAF_MAX: Tunable<usize> = Tunable::new(64, 8);
 const _: () = assert!(LEAF_MAX.production() <= u64::BITS as usize, "a leaf has one bit for each entry");
 /// A leaf is also full at this total length of keys, because an insert may copy them all.
 const KEY_BYTES_MAX: usize = 32 << 10;
@@ -25,14 +25,14 @@ const KEY_BYTES_MAX: usize = 32 << 10;
 const VERSION_BYTES_MAX: usize = 64;
 
 /// The number of children by which a branch's capacity grows.
-pub const GROWTH_STEP: usize = 8;
+pub(crate) const GROWTH_STEP: usize = 8;
 
 /// The separator and the right half of a split node.
-pub type RightHalf<N> = (Box<[u8]>, N);
+pub(crate) type RightHalf<N> = (Box<[u8]>, N);
 
 /// A leaf node.
 #[derive(Clone, Debug, Default)]
-pub struct Leaf {
+pub(crate) struct Leaf {
     /// Shared between the copies of a leaf until a key is added or removed.
     pub keys: Arc<Keys>,
     /// Shared between the copies of a leaf until a key is put or compacted.
@@ -45,7 +45,7 @@ pub struct Leaf {
 
 /// The versions of a leaf's entries, except for [`Leaf::tombstones`].
 #[derive(Clone, Debug, Default)]
-pub struct StoredVersions {
+pub(crate) struct StoredVersions {
     /// The newest version of each key. It is empty if the key has only a tombstone.
     pub newest: Slices,
     /// Invariant: no element is empty.
@@ -61,7 +61,7 @@ pub struct Entry<'a> {
 
 impl Leaf {
     /// Creates a leaf with copies of sorted entries.
-    pub fn new<'a>(entries: impl Iterator<Item = Entry<'a>>) -> Self {
+    pub(crate) fn new<'a>(entries: impl Iterator<Item = Entry<'a>>) -> Self {
         let entries: Vec<_> = entries.collect();
         assert!(entries.len() <= u64::BITS as usize, "a leaf has one bit for each entry");
         let keys: Vec<_> = entries.iter().map(|entry| entry.key()).collect();
@@ -88,41 +88,41 @@ impl Leaf {
 
     /// Returns the number of entries.
     #[inline]
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.keys.len()
     }
 
     /// Returns entry `pos`.
     #[inline]
-    pub fn get(&self, pos: usize) -> Entry<'_> {
+    pub(crate) fn get(&self, pos: usize) -> Entry<'_> {
         Entry { leaf: self, pos }
     }
 
     /// Iterates over the entries at `positions`.
-    pub fn range(&self, positions: Range<usize>) -> impl DoubleEndedIterator<Item = Entry<'_>> {
+    pub(crate) fn range(&self, positions: Range<usize>) -> impl DoubleEndedIterator<Item = Entry<'_>> {
         positions.map(|pos| self.get(pos))
     }
 
     /// Iterates over all entries.
-    pub fn iter(&self) -> impl DoubleEndedIterator<Item = Entry<'_>> {
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = Entry<'_>> {
         self.range(0..self.len())
     }
 
     /// Returns the heap memory used.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         let older: usize = self.iter().filter_map(Entry::older).map(OlderVersions::bytes).sum();
         let versions = size_of::<StoredVersions>() + self.versions.newest.bytes() + self.versions.older.bytes();
         self.keys.bytes() + versions + older + self.tombstones.bytes()
     }
 
     /// Returns true if both leaves fit in one that the next insert does not split again.
-    pub fn can_merge_with(&self, right: &Self) -> bool {
+    pub(crate) fn can_merge_with(&self, right: &Self) -> bool {
         self.len() + right.len() <= LEAF_MAX.get() / 4 * 3
             && self.keys.key_bytes() + right.keys.key_bytes() < KEY_BYTES_MAX
     }
 
     /// Returns the positions of the entries in `bounds`.
-    pub fn positions_in(&self, bounds: Bounds<'_>) -> Range<usize> {
+    pub(crate) fn positions_in(&self, bounds: Bounds<'_>) -> Range<usize> {
         let pos = |key| self.keys.find(key).unwrap_or_else(|pos| pos);
         let start = bounds.lower.map_or(0, pos);
         start..bounds.upper.map_or(self.len(), pos).max(start)
@@ -130,7 +130,7 @@ impl Leaf {
 
     /// Computes the leaf's statistics. `count_changed_at` is 0, because it cannot be derived from
     /// the entries.
-    pub fn stats(&self) -> Stats {
+    pub(crate) fn stats(&self) -> Stats {
         Stats {
             live: self.live.count_ones().into(),
             bytes: self.iter().map(Entry::live_bytes).sum(),
@@ -141,7 +141,7 @@ impl Leaf {
 
     /// Adds a version to `key`. `make_version` builds it from the key's existing entry, if any.
     /// Returns the change in statistics and, if the leaf split, its right half.
-    pub fn write(
+    pub(crate) fn write(
         &mut self,
         key: &[u8],
         make_version: impl FnOnce(Option<Entry<'_>>) -> Version,
@@ -176,7 +176,7 @@ impl Leaf {
     }
 
     /// Deletes the live entry `pos` at `revision`. Returns the change in statistics.
-    pub fn delete(&mut self, pos: usize, revision: Revision) -> StatsDelta {
+    pub(crate) fn delete(&mut self, pos: usize, revision: Revision) -> StatsDelta {
         debug_assert!(self.get(pos).is_live(), "a tombstone follows a put");
         debug_assert!(self.get(pos).newest_revision() < revision, "the versions of a key ascend");
         let before = EntryStats::of(self.get(pos));
@@ -237,7 +237,7 @@ impl Leaf {
     }
 
     /// Moves the versions that a compaction at `at_rev` [drops](Entry::garbage_end) into `garbage`.
-    pub fn compact(&mut self, at_rev: i64, garbage: &mut Garbage) {
+    pub(crate) fn compact(&mut self, at_rev: i64, garbage: &mut Garbage) {
         for pos in 0..self.len() {
             let entry = self.get(pos);
             let deleted_at = entry.deleted_at().filter(|revision| revision.main <= at_rev);

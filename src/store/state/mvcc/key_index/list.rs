@@ -12,14 +12,14 @@ const CHUNK_MAX: usize = 256;
 const COPY_MAX: usize = 8;
 
 /// An item that belongs to a main revision.
-pub trait HasRevision {
+pub(crate) trait HasRevision {
     /// Returns the item's main revision.
     fn main_revision(&self) -> i64;
 }
 
 /// Items in revision order. The list is one pointer wide, because many keys have one.
 #[derive(Clone, Debug)]
-pub struct List<T> {
+pub(crate) struct List<T> {
     head: Option<Arc<Chunk<T>>>,
 }
 
@@ -39,32 +39,32 @@ impl<T> Default for List<T> {
 
 impl<T: Clone> List<T> {
     /// Returns true if the list has no items.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.head.is_none()
     }
 
     /// Returns the memory used by the chunks.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         // Include the two reference counts of the `Arc`.
         let overhead = size_of::<[usize; 2]>() + size_of::<Chunk<T>>();
         self.chunks().map(|chunk| overhead + chunk.items.capacity() * size_of::<T>()).sum()
     }
 
     /// Iterates over the items, newest first.
-    pub fn iter(&self) -> impl Iterator<Item = &T> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
         self.chunks().flat_map(|chunk| chunk.items.iter().rev())
     }
 
     /// Returns the newest item that satisfies `is_old`. If `is_old` holds for an item, it must hold
     /// for all older ones.
-    pub fn find_newest(&self, is_old: impl Fn(&T) -> bool) -> Option<&T> {
+    pub(crate) fn find_newest(&self, is_old: impl Fn(&T) -> bool) -> Option<&T> {
         let chunk = self.chunks().find(|chunk| is_old(&chunk.items[0]))?;
         chunk.items.get(chunk.items.partition_point(is_old).checked_sub(1)?)
     }
 
     /// Like [`List::find_newest`], but returns the item's chunk (oldest first) and its position
     /// there. The caller must not change the items' revision order.
-    pub fn find_newest_mut(&mut self, is_old: impl Fn(&T) -> bool) -> Option<(&mut [T], usize)> {
+    pub(crate) fn find_newest_mut(&mut self, is_old: impl Fn(&T) -> bool) -> Option<(&mut [T], usize)> {
         let chunk = Arc::make_mut(Self::find_link(&mut self.head, &is_old).as_mut()?);
         let pos = chunk.items.partition_point(is_old).checked_sub(1)?;
         Some((&mut chunk.items, pos))
@@ -72,7 +72,7 @@ impl<T: Clone> List<T> {
 
     /// Counts the items newer than `at_rev`, in about one step per chunk. Stops counting above
     /// `max`.
-    pub fn count_newer(&self, at_rev: i64, max: u64) -> usize
+    pub(crate) fn count_newer(&self, at_rev: i64, max: u64) -> usize
     where
         T: HasRevision,
     {
@@ -90,7 +90,7 @@ impl<T: Clone> List<T> {
     }
 
     /// Adds the newest item.
-    pub fn push(&mut self, item: T) {
+    pub(crate) fn push(&mut self, item: T) {
         if let Some(head) = &mut self.head {
             if let Some(chunk) = Arc::get_mut(head)
                 && chunk.items.len() < CHUNK_MAX
@@ -111,7 +111,7 @@ impl<T: Clone> List<T> {
 
     /// Removes the items at or before `at_rev`. The newest of them stays if `keep` returns true for
     /// it.
-    pub fn remove_up_to(&mut self, at_rev: i64, keep: impl FnOnce(&T) -> bool) -> RemovedItems<T>
+    pub(crate) fn remove_up_to(&mut self, at_rev: i64, keep: impl FnOnce(&T) -> bool) -> RemovedItems<T>
     where
         T: HasRevision,
     {
@@ -120,7 +120,7 @@ impl<T: Clone> List<T> {
 
     /// Like [`List::remove_up_to`], for the items that satisfy `is_old` (see
     /// [`List::find_newest`]).
-    pub fn remove_old(&mut self, is_old: impl Fn(&T) -> bool, keep: impl FnOnce(&T) -> bool) -> RemovedItems<T> {
+    pub(crate) fn remove_old(&mut self, is_old: impl Fn(&T) -> bool, keep: impl FnOnce(&T) -> bool) -> RemovedItems<T> {
         let link = Self::find_link(&mut self.head, &is_old);
         let mut removed = RemovedItems::default();
         let Some(head) = link else { return removed };
@@ -154,7 +154,7 @@ impl<T: Clone> List<T> {
 
 /// Items removed from a list. There may be many, so drop them outside any lock.
 #[derive(Debug)]
-pub struct RemovedItems<T> {
+pub(crate) struct RemovedItems<T> {
     items: Vec<T>,
     rest: List<T>,
 }
@@ -167,12 +167,12 @@ impl<T> Default for RemovedItems<T> {
 
 impl<T: Clone> RemovedItems<T> {
     /// Returns true if nothing was removed.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.items.is_empty() && self.rest.is_empty()
     }
 
     /// Iterates over the removed items in no particular order.
-    pub fn iter(&self) -> impl Iterator<Item = &T> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
         self.items.iter().chain(self.rest.iter())
     }
 }

@@ -34,12 +34,12 @@ use key_count_log::KeyCountLog;
 use node::Subtree;
 use stats::{Bounds, Stats};
 
-pub use leaf::Entry;
-pub use shared_keys::SharedKeys;
-pub use versions::Garbage;
+pub(crate) use leaf::Entry;
+pub(crate) use shared_keys::SharedKeys;
+pub(crate) use versions::Garbage;
 
 /// A sentinel main revision that selects the latest state.
-pub const NEWEST: i64 = i64::MAX;
+pub(crate) const NEWEST: i64 = i64::MAX;
 
 /// Scanning one leaf costs about as much as replaying this many items of the key count log
 /// (measured).
@@ -58,7 +58,7 @@ const LEAF_SAMPLE_INTERVAL: usize = 16;
 
 /// The keys that a request selects.
 #[derive(Clone, Copy, Debug)]
-pub enum KeyRange<'a> {
+pub(crate) enum KeyRange<'a> {
     /// One key.
     One(&'a [u8]),
     /// The keys with `start <= key < end`. Empty if `start >= end`.
@@ -72,7 +72,7 @@ pub enum KeyRange<'a> {
 
 /// The deletion of one key; see [`KeyIndex::delete_range`].
 #[derive(Clone, Copy, Debug)]
-pub struct Deletion {
+pub(crate) struct Deletion {
     /// The revision of the tombstone.
     pub revision: Revision,
     /// True if the key must not be copied to the key count log. Counts at older revisions then scan
@@ -91,7 +91,7 @@ pub struct KeyIndex {
 impl<'a> KeyRange<'a> {
     /// Follows the etcd API's convention: an empty `range_end` selects one key, and a zero byte
     /// selects all keys from `key` on.
-    pub fn new(key: &'a [u8], range_end: &'a [u8]) -> Self {
+    pub(crate) fn new(key: &'a [u8], range_end: &'a [u8]) -> Self {
         match range_end {
             [] => Self::One(key),
             [0] => Self::Span { start: key, end: None },
@@ -120,17 +120,17 @@ impl Default for KeyIndex {
 
 impl KeyIndex {
     /// Returns the number of keys that exist at the latest revision.
-    pub fn live_keys(&self) -> u64 {
+    pub(crate) fn live_keys(&self) -> u64 {
         self.root.stats.live
     }
 
     /// Returns the number of keys that are deleted or have older versions.
-    pub fn stale_keys(&self) -> u64 {
+    pub(crate) fn stale_keys(&self) -> u64 {
         self.root.stats.stale
     }
 
     /// Estimates the bytes used. Visits every entry of a small index, and a sample of a large one.
-    pub fn memory_usage(&self) -> u64 {
+    pub(crate) fn memory_usage(&self) -> u64 {
         let step = if self.live_keys() > UNSAMPLED_KEYS_MAX.get() { LEAF_SAMPLE_INTERVAL } else { 1 };
         (self.key_count_log.bytes() + self.root.measure(step)) as u64
     }
@@ -145,7 +145,7 @@ impl KeyIndex {
     /// This takes O(log n) at the latest revision. At an older revision, it either scans the leaves
     /// where keys have since been created or deleted, or replays the key count log, whichever is
     /// cheaper.
-    pub fn count(&self, range: KeyRange<'_>, at_rev: i64) -> u64 {
+    pub(crate) fn count(&self, range: KeyRange<'_>, at_rev: i64) -> u64 {
         let bounds = match range {
             KeyRange::One(key) => return u64::from(self.get(key).is_some_and(|entry| entry.exists_at(at_rev))),
             KeyRange::Span { start, end } => KeyRange::bounds(start, end),
@@ -168,7 +168,7 @@ impl KeyIndex {
 
     /// Returns the number of live keys in `range` and the total size of their records, using the
     /// subtree statistics.
-    pub fn count_and_bytes(&self, range: KeyRange<'_>) -> (u64, u64) {
+    pub(crate) fn count_and_bytes(&self, range: KeyRange<'_>) -> (u64, u64) {
         match range {
             KeyRange::One(key) => {
                 self.get(key).map_or((0, 0), |entry| (u64::from(entry.is_live()), entry.live_bytes()))
@@ -181,7 +181,7 @@ impl KeyIndex {
 
     /// Returns the worst-case cost of [`KeyIndex::count`] at `at_rev`, in read budget steps.
     /// Results above `max` are not exact.
-    pub fn count_steps(&self, at_rev: i64, max: u64) -> u64 {
+    pub(crate) fn count_steps(&self, at_rev: i64, max: u64) -> u64 {
         if self.root.stats.count_changed_at <= at_rev {
             0
         } else if self.key_count_log.covers(at_rev) {
@@ -200,7 +200,7 @@ impl KeyIndex {
 
     /// Visits the entries in `range` in key order. Visits every key that existed at `at_rev`, and
     /// possibly others.
-    pub fn scan<'a, B>(
+    pub(crate) fn scan<'a, B>(
         &'a self,
         range: KeyRange<'_>,
         at_rev: i64,
@@ -216,7 +216,7 @@ impl KeyIndex {
     }
 
     /// Like [`KeyIndex::scan`], in descending key order.
-    pub fn scan_reverse<'a, B>(
+    pub(crate) fn scan_reverse<'a, B>(
         &'a self,
         range: KeyRange<'_>,
         at_rev: i64,
@@ -253,14 +253,14 @@ impl KeyIndex {
 
     /// Like [`KeyIndex::write`], but the versions of different keys may come in any order. The key
     /// count log cannot record them, so it must be [pruned](Self::prune_key_count_log) past them.
-    pub fn load(&mut self, key: &[u8], make_version: impl FnOnce(Option<Entry<'_>>) -> Version) {
+    pub(crate) fn load(&mut self, key: &[u8], make_version: impl FnOnce(Option<Entry<'_>>) -> Version) {
         if let Some(split) = self.root.write(key, make_version) {
             self.root = std::mem::replace(&mut self.root, Subtree::empty()).grow(split);
         }
     }
 
     /// Deletes every live key in `range`, in key order. `on_delete` sees each entry beforehand.
-    pub fn delete_range(&mut self, range: KeyRange<'_>, mut on_delete: impl FnMut(Entry<'_>) -> Deletion) {
+    pub(crate) fn delete_range(&mut self, range: KeyRange<'_>, mut on_delete: impl FnMut(Entry<'_>) -> Deletion) {
         let Self { root, key_count_log } = self;
         let mut log_deletion = |entry: Entry<'_>| {
             let Deletion { revision, is_bulk } = on_delete(entry);
@@ -288,14 +288,14 @@ impl KeyIndex {
     /// Prunes the key count log up to `at_rev`, below which counts are no longer requested. Drop
     /// the result outside any lock.
     #[must_use]
-    pub fn prune_key_count_log(&mut self, at_rev: i64) -> impl Sized + use<> {
+    pub(crate) fn prune_key_count_log(&mut self, at_rev: i64) -> impl Sized + use<> {
         self.key_count_log.prune(at_rev)
     }
 
     /// Trims the key count log to the length that is worth replaying. Drop the result outside any
     /// lock.
     #[must_use]
-    pub fn trim_key_count_log(&mut self) -> impl Sized + use<> {
+    pub(crate) fn trim_key_count_log(&mut self) -> impl Sized + use<> {
         let max = self.useful_log_len();
         self.key_count_log.trim(max)
     }
@@ -303,7 +303,7 @@ impl KeyIndex {
     /// Moves the versions that a compaction at `at_rev` makes unreachable into `garbage`. Starts at
     /// key `from`, and stops after visiting about `keys_max` entries in leaves that have stale
     /// entries. Returns the key to resume from, or `None` when finished.
-    pub fn compact(
+    pub(crate) fn compact(
         &mut self,
         from: Option<&[u8]>,
         at_rev: i64,
@@ -324,7 +324,7 @@ impl KeyIndex {
 
     /// Asserts the tree's invariants.
     #[cfg(test)]
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         self.root.check_invariants(Bounds::default());
     }
 }

@@ -18,14 +18,14 @@ use super::versions::Garbage;
 
 /// A node with its statistics.
 #[derive(Clone, Debug)]
-pub struct Subtree {
+pub(crate) struct Subtree {
     /// Totals over all entries in the subtree.
     pub stats: Stats,
     node: Arc<Node>,
 }
 
 /// The result of splitting an overfull node.
-pub struct Split {
+pub(crate) struct Split {
     /// Greater than every key on the left, and at most the first key on the right.
     pub separator: Box<[u8]>,
     /// The new right sibling.
@@ -40,18 +40,18 @@ enum Node {
 
 impl Subtree {
     /// Creates an empty leaf.
-    pub fn empty() -> Self {
+    pub(crate) fn empty() -> Self {
         Self::from_node(Node::Leaf(Leaf::default()))
     }
 
     /// Creates a new root above the two halves of a split root.
-    pub fn grow(self, split: Split) -> Self {
+    pub(crate) fn grow(self, split: Split) -> Self {
         let separators = Arc::new(Separators::new(std::iter::once(&*split.separator)));
         Self::from_node(Node::Branch(Branch { separators, children: vec![self, split.right] }))
     }
 
     /// Returns the child of a branch that has exactly one. Used to collapse the root.
-    pub fn only_child(&self) -> Option<Self> {
+    pub(crate) fn only_child(&self) -> Option<Self> {
         match &*self.node {
             Node::Branch(branch) if branch.children.len() == 1 => Some(branch.children[0].clone()),
             _ => None,
@@ -63,7 +63,7 @@ impl Subtree {
     }
 
     /// Returns the subtree's memory usage, extrapolating from every `step`-th leaf.
-    pub fn measure(&self, step: usize) -> usize {
+    pub(crate) fn measure(&self, step: usize) -> usize {
         size_of::<Node>()
             + match &*self.node {
                 Node::Leaf(leaf) => leaf.bytes(),
@@ -79,13 +79,13 @@ impl Subtree {
     }
 
     /// Returns the entry for `key`.
-    pub fn get<'a>(&'a self, key: &[u8]) -> Option<Entry<'a>> {
+    pub(crate) fn get<'a>(&'a self, key: &[u8]) -> Option<Entry<'a>> {
         let leaf = self.find_leaf(key);
         leaf.keys.find(key).ok().map(|pos| leaf.get(pos))
     }
 
     /// Returns the leaf that holds or would hold `key`.
-    pub fn find_leaf(&self, key: &[u8]) -> &Leaf {
+    pub(crate) fn find_leaf(&self, key: &[u8]) -> &Leaf {
         let mut node = &*self.node;
         loop {
             match node {
@@ -96,7 +96,7 @@ impl Subtree {
     }
 
     /// Counts the live keys in `bounds`.
-    pub fn count(&self, bounds: Bounds<'_>) -> u64 {
+    pub(crate) fn count(&self, bounds: Bounds<'_>) -> u64 {
         if bounds.is_unbounded() {
             return self.stats.live;
         }
@@ -107,7 +107,7 @@ impl Subtree {
     }
 
     /// Like [`Subtree::count`], but also returns the total size of the keys' records.
-    pub fn count_and_bytes(&self, bounds: Bounds<'_>) -> (u64, u64) {
+    pub(crate) fn count_and_bytes(&self, bounds: Bounds<'_>) -> (u64, u64) {
         if bounds.is_unbounded() {
             return (self.stats.live, self.stats.bytes);
         }
@@ -127,7 +127,7 @@ impl Subtree {
     /// Counts the keys in `bounds` that existed at `at_rev`, by scanning the leaves where keys have
     /// since been created or deleted. Returns `None` if there are more than `leaves_max` such
     /// leaves.
-    pub fn count_at(&self, bounds: Bounds<'_>, at_rev: i64, leaves_max: &mut usize) -> Option<u64> {
+    pub(crate) fn count_at(&self, bounds: Bounds<'_>, at_rev: i64, leaves_max: &mut usize) -> Option<u64> {
         if self.stats.count_changed_at <= at_rev {
             return Some(self.count(bounds));
         }
@@ -144,7 +144,7 @@ impl Subtree {
     }
 
     /// Visits every entry in key order.
-    pub fn for_each<'a>(&'a self, visit: &mut impl FnMut(Entry<'a>)) {
+    pub(crate) fn for_each<'a>(&'a self, visit: &mut impl FnMut(Entry<'a>)) {
         match &*self.node {
             Node::Leaf(leaf) => leaf.iter().for_each(visit),
             Node::Branch(branch) => branch.children.iter().for_each(|child| child.for_each(visit)),
@@ -153,7 +153,7 @@ impl Subtree {
 
     /// Visits the entries in `bounds` in key order, omitting subtrees for which `skip` returns
     /// true.
-    pub fn scan<'a, B>(
+    pub(crate) fn scan<'a, B>(
         &'a self,
         bounds: Bounds<'_>,
         skip: &impl Fn(&Stats) -> bool,
@@ -171,7 +171,7 @@ impl Subtree {
     }
 
     /// Like [`Subtree::scan`], in descending key order.
-    pub fn scan_reverse<'a, B>(
+    pub(crate) fn scan_reverse<'a, B>(
         &'a self,
         bounds: Bounds<'_>,
         skip: &impl Fn(&Stats) -> bool,
@@ -190,7 +190,11 @@ impl Subtree {
 
     /// Adds a version to `key`. `make_version` builds it from the key's existing entry, if any.
     /// Returns the split if this node overflowed.
-    pub fn write(&mut self, key: &[u8], make_version: impl FnOnce(Option<Entry<'_>>) -> Version) -> Option<Split> {
+    pub(crate) fn write(
+        &mut self,
+        key: &[u8],
+        make_version: impl FnOnce(Option<Entry<'_>>) -> Version,
+    ) -> Option<Split> {
         self.write_recursive(key, make_version).1
     }
 
@@ -222,7 +226,7 @@ impl Subtree {
     }
 
     /// Like [`Subtree::delete_range`], for one key, which must be live.
-    pub fn delete(&mut self, key: &[u8], on_delete: impl FnOnce(Entry<'_>) -> Revision) -> StatsDelta {
+    pub(crate) fn delete(&mut self, key: &[u8], on_delete: impl FnOnce(Entry<'_>) -> Revision) -> StatsDelta {
         let delta = match Arc::make_mut(&mut self.node) {
             Node::Leaf(leaf) => {
                 let pos = leaf.keys.find(key).expect("the key is live");
@@ -235,7 +239,7 @@ impl Subtree {
     }
 
     /// Deletes every live key in `bounds`, in key order, at the revision that `on_delete` returns.
-    pub fn delete_range(&mut self, bounds: Bounds<'_>, on_delete: &mut impl FnMut(Entry<'_>) -> Revision) {
+    pub(crate) fn delete_range(&mut self, bounds: Bounds<'_>, on_delete: &mut impl FnMut(Entry<'_>) -> Revision) {
         if self.count(bounds) == 0 {
             return;
         }
@@ -261,7 +265,7 @@ impl Subtree {
     /// Compacts whole leaves from key `lower` on, until at least `budget` entries have been
     /// visited; see [`Leaf::compact`]. Returns the key to
     /// resume from, or `None` when finished.
-    pub fn compact(
+    pub(crate) fn compact(
         &mut self,
         lower: Option<&[u8]>,
         at_rev: i64,
@@ -311,7 +315,7 @@ impl Subtree {
     }
 
     /// Returns true if the subtree has no entries.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         match &*self.node {
             Node::Leaf(leaf) => leaf.len() == 0,
             Node::Branch(branch) => branch.children.is_empty(),
@@ -319,7 +323,7 @@ impl Subtree {
     }
 
     /// Returns true if this node and its right sibling fit in one node with space to spare.
-    pub fn can_merge_with(&self, right: &Self) -> bool {
+    pub(crate) fn can_merge_with(&self, right: &Self) -> bool {
         match (&*self.node, &*right.node) {
             (Node::Leaf(left), Node::Leaf(right)) => left.can_merge_with(right),
             (Node::Branch(left), Node::Branch(right)) => {
@@ -330,7 +334,7 @@ impl Subtree {
     }
 
     /// Merges the right sibling into this node. `separator` is the key between them in the parent.
-    pub fn merge(&mut self, separator: &[u8], right: Self) {
+    pub(crate) fn merge(&mut self, separator: &[u8], right: Self) {
         match (Arc::make_mut(&mut self.node), Arc::unwrap_or_clone(right.node)) {
             (Node::Leaf(left), Node::Leaf(right)) => {
                 *left = Leaf::new(left.iter().chain(right.iter()));
@@ -348,7 +352,7 @@ impl Subtree {
 
     /// Asserts the subtree's invariants and returns its height.
     #[cfg(test)]
-    pub fn check_invariants(&self, bounds: Bounds<'_>) -> usize {
+    pub(crate) fn check_invariants(&self, bounds: Bounds<'_>) -> usize {
         let exact = self.node.stats();
         let counts = |stats: &Stats| (stats.live, stats.bytes, stats.stale);
         assert_eq!(counts(&self.stats), counts(&exact), "statistics");

@@ -6,11 +6,11 @@
 use std::cmp::Ordering;
 
 /// The number of key bytes in a head.
-pub const HEAD_BYTES: usize = 8;
+pub(crate) const HEAD_BYTES: usize = 8;
 
 /// Returns the head of `key` in a node whose keys share `prefix_len` bytes.
 #[inline]
-pub fn head(key: &[u8], prefix_len: usize) -> u64 {
+pub(crate) fn head(key: &[u8], prefix_len: usize) -> u64 {
     let rest = key.get(prefix_len..).unwrap_or_default();
     if let Some(bytes) = rest.first_chunk::<HEAD_BYTES>() {
         return u64::from_be_bytes(*bytes);
@@ -21,14 +21,14 @@ pub fn head(key: &[u8], prefix_len: usize) -> u64 {
 }
 
 /// Returns the length of the longest common prefix of two keys.
-pub fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
+pub(crate) fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
 /// Returns `Ok` with the position of `key`, or `Err` with its insertion point. `heads[i]` must be
 /// the head of `key_at(i)`, and all those keys must share `prefix_len` bytes.
 #[inline]
-pub fn find<'a>(
+pub(crate) fn find<'a>(
     heads: &[u64],
     prefix_len: usize,
     key_at: impl Fn(usize) -> &'a [u8],

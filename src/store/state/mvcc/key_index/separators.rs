@@ -6,7 +6,7 @@ use super::search::{common_prefix_len, find, head};
 /// Sorted separators in one buffer. Child `i` of a branch holds the keys with
 /// `get(i - 1) <= key < get(i)`.
 #[derive(Debug, Default)]
-pub struct Separators {
+pub(crate) struct Separators {
     prefix_len: usize,
     heads: Box<[u64]>,
     /// The end offset of each separator in `bytes`.
@@ -16,7 +16,7 @@ pub struct Separators {
 
 impl Separators {
     /// Creates separators from sorted keys.
-    pub fn new<'a>(keys: impl Iterator<Item = &'a [u8]> + Clone) -> Self {
+    pub(crate) fn new<'a>(keys: impl Iterator<Item = &'a [u8]> + Clone) -> Self {
         debug_assert!(keys.clone().is_sorted_by(|a, b| a < b), "separators ascend");
         let first = keys.clone().next().unwrap_or_default();
         let last = keys.clone().last().unwrap_or_default();
@@ -36,30 +36,30 @@ impl Separators {
     }
 
     /// Returns the memory used.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         size_of::<Self>() + size_of_val(&*self.heads) + size_of_val(&*self.ends) + self.bytes.len()
     }
 
     /// Returns the number of separators.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.ends.len()
     }
 
     /// Returns the separator between children `pos` and `pos + 1`.
     #[inline]
-    pub fn get(&self, pos: usize) -> &[u8] {
+    pub(crate) fn get(&self, pos: usize) -> &[u8] {
         let start = if pos == 0 { 0 } else { self.ends[pos - 1] };
         &self.bytes[start..self.ends[pos]]
     }
 
     /// Iterates over the separators in order.
-    pub fn iter(&self) -> impl Iterator<Item = &[u8]> + Clone {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &[u8]> + Clone {
         (0..self.len()).map(|pos| self.get(pos))
     }
 
     /// Returns the position of the child that holds `key`.
     #[inline]
-    pub fn child_position(&self, key: &[u8]) -> usize {
+    pub(crate) fn child_position(&self, key: &[u8]) -> usize {
         match find(&self.heads, self.prefix_len, |pos| self.get(pos), key) {
             Ok(pos) => pos + 1,
             Err(pos) => pos,
@@ -67,19 +67,19 @@ impl Separators {
     }
 
     /// Returns a copy with `key` inserted at `pos`.
-    pub fn with_inserted(&self, pos: usize, key: &[u8]) -> Self {
+    pub(crate) fn with_inserted(&self, pos: usize, key: &[u8]) -> Self {
         let before = (0..pos).map(|i| self.get(i));
         Self::new(before.chain(std::iter::once(key)).chain((pos..self.len()).map(|i| self.get(i))))
     }
 
     /// Returns a copy of the separators in `range`.
-    pub fn slice(&self, range: std::ops::Range<usize>) -> Self {
+    pub(crate) fn slice(&self, range: std::ops::Range<usize>) -> Self {
         Self::new(range.map(|pos| self.get(pos)))
     }
 }
 
 /// Returns the shortest prefix `s` of `right` with `left < s <= right`.
-pub fn shortest_separator<'a>(left: &[u8], right: &'a [u8]) -> &'a [u8] {
+pub(crate) fn shortest_separator<'a>(left: &[u8], right: &'a [u8]) -> &'a [u8] {
     debug_assert!(left < right, "the halves of a split are in order");
     &right[..(common_prefix_len(left, right) + 1).min(right.len())]
 }

@@ -5,7 +5,7 @@ const GROWTH_DIVISOR: usize = 4;
 
 /// Makes room for one more item. A start inserts keys in another order than the clients did, so with
 /// much spare capacity it would build a larger index than the one that fitted before.
-pub fn reserve_one<T>(items: &mut Vec<T>) {
+pub(crate) fn reserve_one<T>(items: &mut Vec<T>) {
     const STEP: usize = 8;
     if items.len() == items.capacity() {
         items.reserve_exact(STEP - items.len() % STEP);
@@ -14,14 +14,14 @@ pub fn reserve_one<T>(items: &mut Vec<T>) {
 
 /// Byte strings, stored back to back.
 #[derive(Clone, Debug, Default)]
-pub struct Slices {
+pub(crate) struct Slices {
     ends: Vec<u32>,
     content: Vec<u8>,
 }
 
 impl Slices {
     /// Stores `slices` without spare capacity.
-    pub fn new<'a>(slices: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> Self {
+    pub(crate) fn new<'a>(slices: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> Self {
         let mut content = Vec::with_capacity(slices.clone().map(<[u8]>::len).sum());
         let ends = slices.map(|slice| {
             content.extend_from_slice(slice);
@@ -31,12 +31,12 @@ impl Slices {
     }
 
     /// Returns the total length of the strings.
-    pub fn content_bytes(&self) -> usize {
+    pub(crate) fn content_bytes(&self) -> usize {
         self.content.len()
     }
 
     /// Returns the heap memory used.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.ends.capacity() * size_of::<u32>() + self.content.capacity()
     }
 
@@ -47,19 +47,19 @@ impl Slices {
 
     /// Returns string `pos`.
     #[inline]
-    pub fn get(&self, pos: usize) -> &[u8] {
+    pub(crate) fn get(&self, pos: usize) -> &[u8] {
         &self.content[self.start(pos)..self.ends[pos] as usize]
     }
 
     /// Inserts a string at `pos`.
-    pub fn insert(&mut self, pos: usize, slice: &[u8]) {
+    pub(crate) fn insert(&mut self, pos: usize, slice: &[u8]) {
         reserve_one(&mut self.ends);
         self.ends.insert(pos, self.start(pos) as u32);
         self.set(pos, slice);
     }
 
     /// Replaces string `pos`.
-    pub fn set(&mut self, pos: usize, slice: &[u8]) {
+    pub(crate) fn set(&mut self, pos: usize, slice: &[u8]) {
         let (start, old_end, old_len) = (self.start(pos), self.ends[pos] as usize, self.content.len());
         let end = start + slice.len();
         if end != old_end {

@@ -6,7 +6,7 @@ use kelson_base::proto::Version;
 /// Totals for a subtree. They are stored next to its pointer, so that skipping it does not load the
 /// node.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Stats {
+pub(crate) struct Stats {
     /// The number of keys that exist at the latest revision.
     pub live: u64,
     /// The total size of the live keys' newest records.
@@ -15,12 +15,12 @@ pub struct Stats {
     pub stale: u64,
     /// No key in the subtree was created or deleted after this main revision, so `live` is exact
     /// from it on. It may be too high after a split, but is never too low.
-    pub count_changed_at: i64,
+    pub(crate) count_changed_at: i64,
 }
 
 /// The change that a write makes to the statistics of its leaf and all ancestors.
 #[derive(Clone, Copy, Default)]
-pub struct StatsDelta {
+pub(crate) struct StatsDelta {
     /// The change in live keys.
     pub live: i64,
     /// The change in live bytes.
@@ -28,12 +28,12 @@ pub struct StatsDelta {
     /// The change in stale entries.
     pub stale: i64,
     /// The write's main revision if it created or deleted a key, and 0 otherwise.
-    pub count_changed_at: i64,
+    pub(crate) count_changed_at: i64,
 }
 
 /// The bounds of a scan: `lower <= key < upper`. `None` is unbounded.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Bounds<'a> {
+pub(crate) struct Bounds<'a> {
     /// The inclusive lower bound.
     pub lower: Option<&'a [u8]>,
     /// The exclusive upper bound.
@@ -42,12 +42,12 @@ pub struct Bounds<'a> {
 
 impl Stats {
     /// Returns true if the subtree has had no live keys from `at_rev` on.
-    pub fn is_dead_at(&self, at_rev: i64) -> bool {
+    pub(crate) fn is_dead_at(&self, at_rev: i64) -> bool {
         self.live == 0 && self.count_changed_at <= at_rev
     }
 
     /// Updates the statistics after a write.
-    pub fn apply(&mut self, delta: StatsDelta) {
+    pub(crate) fn apply(&mut self, delta: StatsDelta) {
         self.live = self.live.strict_add_signed(delta.live);
         self.bytes = self.bytes.strict_add_signed(delta.bytes);
         self.stale = self.stale.strict_add_signed(delta.stale);
@@ -55,7 +55,7 @@ impl Stats {
     }
 
     /// Returns the combined statistics of two subtrees.
-    pub fn plus(&self, other: &Self) -> Self {
+    pub(crate) fn plus(&self, other: &Self) -> Self {
         Self {
             live: self.live + other.live,
             bytes: self.bytes + other.bytes,
@@ -67,7 +67,7 @@ impl Stats {
 
 impl StatsDelta {
     /// Returns the delta for inserting an entry whose first version is `version`.
-    pub fn for_new_entry(version: &Version) -> Self {
+    pub(crate) fn for_new_entry(version: &Version) -> Self {
         if version.is_tombstone {
             return Self { stale: 1, ..Self::default() };
         }
@@ -77,7 +77,7 @@ impl StatsDelta {
 
 impl Bounds<'_> {
     /// Returns true if neither bound is set.
-    pub fn is_unbounded(&self) -> bool {
+    pub(crate) fn is_unbounded(&self) -> bool {
         self.lower.is_none() && self.upper.is_none()
     }
 }

@@ -8,7 +8,7 @@ use super::sparse::{is_bit_set, mask, with_gap};
 
 /// The entries of a leaf whose newest stored version is followed by a tombstone.
 #[derive(Clone, Debug, Default)]
-pub struct Tombstones(Box<[Run]>);
+pub(crate) struct Tombstones(Box<[Run]>);
 
 /// Entries that one revision deleted with consecutive sub-revisions, in key order.
 #[derive(Clone, Copy, Debug)]
@@ -28,18 +28,18 @@ impl Run {
 
 impl Tombstones {
     /// Returns the heap memory used.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         size_of_val(&*self.0)
     }
 
     /// Returns the revision of the tombstone of entry `pos`.
     #[inline]
-    pub fn get(&self, pos: usize) -> Option<Revision> {
+    pub(crate) fn get(&self, pos: usize) -> Option<Revision> {
         self.0.iter().find(|run| is_bit_set(run.positions, pos)).map(|run| run.revision_at(pos))
     }
 
     /// Adds a tombstone to entry `pos`, which must have none.
-    pub fn insert(&mut self, pos: usize, revision: Revision) {
+    pub(crate) fn insert(&mut self, pos: usize, revision: Revision) {
         debug_assert_eq!(self.get(pos), None);
         match self.0.iter_mut().rfind(|run| run.positions >> pos == 0 && run.revision_at(pos) == revision) {
             Some(run) => run.positions |= 1 << pos,
@@ -48,7 +48,7 @@ impl Tombstones {
     }
 
     /// Removes the tombstone of entry `pos`, if it has one.
-    pub fn remove(&mut self, pos: usize) {
+    pub(crate) fn remove(&mut self, pos: usize) {
         let Some(index) = self.0.iter().position(|run| is_bit_set(run.positions, pos)) else { return };
         let run = self.0[index];
         let below = Run { positions: run.positions & mask(0..pos), ..run };
@@ -62,7 +62,7 @@ impl Tombstones {
     }
 
     /// Shifts the entries from `pos` on up by one position.
-    pub fn insert_gap(&mut self, pos: usize) {
+    pub(crate) fn insert_gap(&mut self, pos: usize) {
         for run in &mut self.0 {
             debug_assert_ne!(run.positions, 0, "no run is empty");
             run.positions = with_gap(run.positions, pos);

@@ -18,7 +18,7 @@ type Run = ThinArc<(), u8>;
 /// Every `is_old` predicate must be monotonic: if it holds for a revision, it holds for all older
 /// ones.
 #[derive(Clone, Debug, Default)]
-pub struct OlderVersions {
+pub(crate) struct OlderVersions {
     /// `None` only if there are no versions.
     newest: Option<Run>,
     full: List<FullRun>,
@@ -33,26 +33,26 @@ struct FullRun {
 
 /// The versions that compaction removed from the index, to be counted and freed outside any lock.
 #[derive(Debug, Default)]
-pub struct Garbage {
+pub(crate) struct Garbage {
     pub(super) versions: Vec<Version>,
     runs: Vec<RemovedItems<FullRun>>,
 }
 
 impl OlderVersions {
     /// Returns true if there are no versions.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         debug_assert!(self.newest.is_some() || self.full.is_empty(), "the newest run is removed last");
         self.newest.is_none()
     }
 
     /// Returns the heap memory used.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         let runs = self.newest.iter().chain(self.full.iter().map(|full| &full.run));
         self.full.bytes() + runs.map(|run| size_of::<[usize; 2]>() + run.slice.len()).sum::<usize>()
     }
 
     /// Adds an encoded version that is newer than all others.
-    pub fn push(&mut self, encoded: &[u8]) {
+    pub(crate) fn push(&mut self, encoded: &[u8]) {
         debug_assert!(!encoded.is_empty(), "a run is never empty");
         if let Some(run) = self.newest.take_if(|run| run.slice.len() >= RUN_BYTES.get()) {
             self.full.push(FullRun::new(run));
@@ -62,19 +62,19 @@ impl OlderVersions {
     }
 
     /// Iterates over the versions that satisfy `is_old`, newest first.
-    pub fn iter(&self, is_old: impl Fn(Revision) -> bool + Copy) -> impl Iterator<Item = Version> {
+    pub(crate) fn iter(&self, is_old: impl Fn(Revision) -> bool + Copy) -> impl Iterator<Item = Version> {
         let full = self.full.iter().skip_while(move |full| !is_old(full.oldest)).map(|full| &full.run);
         self.newest.iter().chain(full).flat_map(decode).skip_while(move |version| !is_old(version.revision()))
     }
 
     /// Returns the newest version that satisfies `is_old`. Decodes at most two runs.
-    pub fn find_newest(&self, is_old: impl Fn(Revision) -> bool) -> Option<Version> {
+    pub(crate) fn find_newest(&self, is_old: impl Fn(Revision) -> bool) -> Option<Version> {
         let find = |run| decode(run).find(|version| is_old(version.revision()));
         find(self.newest.as_ref()?).or_else(|| find(&self.full.find_newest(|full| is_old(full.oldest))?.run))
     }
 
     /// Moves the versions before revision `end` into `garbage`.
-    pub fn remove_before(&mut self, end: Revision, garbage: &mut Garbage) {
+    pub(crate) fn remove_before(&mut self, end: Revision, garbage: &mut Garbage) {
         self.newest = self.newest.as_ref().and_then(|run| garbage.truncate(run, end));
         // Truncate the run that straddles `end`. After that, a run with an old version has no other.
         if let Some((runs, pos)) = self.full.find_newest_mut(|full| full.oldest < end)
@@ -97,7 +97,7 @@ impl FullRun {
 
 impl Garbage {
     /// Iterates over all dropped versions, in no particular order.
-    pub fn versions(&self) -> impl Iterator<Item = Version> {
+    pub(crate) fn versions(&self) -> impl Iterator<Item = Version> {
         let runs = self.runs.iter().flat_map(RemovedItems::iter);
         self.versions.iter().copied().chain(runs.flat_map(|full| decode(&full.run)))
     }

@@ -62,7 +62,7 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// [`Error::Compacted`] or [`Error::FutureRevision`].
-    pub fn resolve_revision(&self, revision: i64) -> Result<i64, Error> {
+    pub(crate) fn resolve_revision(&self, revision: i64) -> Result<i64, Error> {
         match revision {
             ..=0 => Ok(NEWEST),
             revision if revision > self.revision => Err(Error::FutureRevision),
@@ -78,7 +78,7 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// See [`Reader::resolve_revision`].
-    pub fn check_txn_revision(&self, revision: i64) -> Result<(), Error> {
+    pub(crate) fn check_txn_revision(&self, revision: i64) -> Result<(), Error> {
         let compacted = if self.compact_revision == 0 { -1 } else { self.compact_revision };
         if revision != 0 && revision < compacted {
             return Err(Error::Compacted);
@@ -90,7 +90,7 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// See [`Reader::resolve_revision`].
-    pub fn select(&self, request: &pb::RangeRequest) -> Result<Selection, Error> {
+    pub(crate) fn select(&self, request: &pb::RangeRequest) -> Result<Selection, Error> {
         let at_rev = self.resolve_revision(request.revision)?.min(self.revision);
         Ok(Selection { request: request.clone(), before: Revision { main: at_rev + 1, sub: 0 }, count: None })
     }
@@ -99,7 +99,7 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// See [`Reader::resolve_revision`].
-    pub fn range(&self, request: &pb::RangeRequest, mut loaded_bytes_max: usize) -> Result<Listed, Error> {
+    pub(crate) fn range(&self, request: &pb::RangeRequest, mut loaded_bytes_max: usize) -> Result<Listed, Error> {
         if let Some(response) = self.get(request, self.resolve_revision(request.revision)?, loaded_bytes_max) {
             return Ok(Listed { response, list: None });
         }
@@ -200,7 +200,7 @@ impl Reader<'_> {
 
     /// Returns the record of a version on the heap, or `None` if the budget is exhausted. A wait for
     /// the disk exhausts a budget that must not block, and an unreadable record exhausts a client's.
-    pub fn load(&self, version: Version) -> Option<Record> {
+    pub(crate) fn load(&self, version: Version) -> Option<Record> {
         let record = self.records.locate(version);
         if record.is_stored() && !self.charge(LOAD_STEPS + u64::from(version.size) / LOADED_BYTES_PER_STEP) {
             return None;
@@ -218,12 +218,12 @@ impl Reader<'_> {
     }
 
     /// Returns true if the budget has run out.
-    pub fn is_exhausted(&self) -> bool {
+    pub(crate) fn is_exhausted(&self) -> bool {
         self.budget.is_some_and(ReadBudget::is_exhausted)
     }
 
     /// Charges `steps` to the budget. Returns false if it is exhausted.
-    pub fn charge(&self, steps: u64) -> bool {
+    pub(crate) fn charge(&self, steps: u64) -> bool {
         self.budget.is_none_or(|budget| budget.charge(steps))
     }
 

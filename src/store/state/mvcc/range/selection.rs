@@ -23,7 +23,7 @@ pub struct Selection {
 
 impl Selection {
     /// Returns the newest revision that is visible as a whole. It must not be compacted.
-    pub fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         self.before.main - 1
     }
 
@@ -37,7 +37,7 @@ impl Selection {
     }
 
     /// Returns true if the records are ordered by something other than their keys.
-    pub fn is_sorted(&self) -> bool {
+    pub(crate) fn is_sorted(&self) -> bool {
         is_sorted(&self.request)
     }
 

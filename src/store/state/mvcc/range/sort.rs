@@ -35,7 +35,7 @@ const SLICE_BYTES_PER_WINDOW_BYTE: Tunable<usize> = Tunable::new(4, 0);
 
 /// Identifies a record's place in the order.
 #[derive(Clone, Copy, Debug)]
-pub struct Position {
+pub(crate) struct Position {
     /// The number of selected keys before it in key order. It breaks ties, as etcd's stable sort does.
     ordinal: u64,
     /// The record's version.
@@ -70,7 +70,12 @@ struct Sorter<'a> {
 
 /// Returns the window after `position`, with at least one and at most `remaining` records. Returns
 /// `None` if the budget runs out.
-pub fn window(reader: Reader<'_>, selection: &Selection, position: Option<Position>, remaining: u64) -> Option<Bytes> {
+pub(crate) fn window(
+    reader: Reader<'_>,
+    selection: &Selection,
+    position: Option<Position>,
+    remaining: u64,
+) -> Option<Bytes> {
     let window_bytes = (memory_budget::RESPONSE_CACHE.bytes() / WINDOWS_PER_CACHE).min(WINDOW_BYTES_MAX.get());
     let sorter = Sorter { reader, selection, is_descending: selection.is_descending(), window_bytes };
     let wanted = remaining.min((window_bytes / ITEM_BYTES) as u64) as usize;
@@ -90,7 +95,7 @@ pub fn window(reader: Reader<'_>, selection: &Selection, position: Option<Positi
 }
 
 /// Takes the first item and its key from a window. Returns `None` at its end.
-pub fn take_item<'a>(window: &mut &'a [u8]) -> Option<(Position, &'a [u8])> {
+pub(crate) fn take_item<'a>(window: &mut &'a [u8]) -> Option<(Position, &'a [u8])> {
     let ordinal = take_varint(window)?;
     let version = Version::decode(window)?;
     let key_len = take_varint(window)? as usize;

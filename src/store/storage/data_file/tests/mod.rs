@@ -18,24 +18,24 @@ pub fn encrypted(letter: &str) -> Options {
 }
 
 /// Returns true if the file `path` contains `text`.
-pub fn contains(disk: &dyn Disk, path: &Path, text: &str) -> bool {
+pub(crate) fn contains(disk: &dyn Disk, path: &Path, text: &str) -> bool {
     fs::read(disk, path).unwrap().windows(text.len()).any(|part| part == text.as_bytes())
 }
 
 /// Gives a new directory files of 1 MiB, which is enough for a dictionary.
-pub fn with_large_files(mut dir: Arc<DataFiles>) -> Arc<DataFiles> {
+pub(crate) fn with_large_files(mut dir: Arc<DataFiles>) -> Arc<DataFiles> {
     Arc::get_mut(&mut dir).unwrap().file_bytes = 1 << 20;
     dir
 }
 
 /// Returns 640 hexadecimal digits that depend only on `family`.
-pub fn family_text(family: usize) -> String {
+pub(crate) fn family_text(family: usize) -> String {
     let digest = |part| aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, format!("{family}/{part}").as_bytes());
     (0..10).flat_map(|part| digest(part).as_ref().to_vec()).map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Returns a value that compresses well only with others of its `family`.
-pub fn similar_value(family: usize, n: usize) -> Vec<u8> {
+pub(crate) fn similar_value(family: usize, n: usize) -> Vec<u8> {
     format!("{}{n}", family_text(family)).into_bytes()
 }
 

@@ -29,13 +29,13 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const STREAM_LEASES_MIN: usize = 16;
 
 /// Renews all leases of a cluster until it is dropped.
-pub struct Keeper {
+pub(crate) struct Keeper {
     _task: Task<!>,
 }
 
 impl Keeper {
     /// Starts renewing.
-    pub fn start(cluster: Cluster) -> Self {
+    pub(crate) fn start(cluster: Cluster) -> Self {
         Self { _task: task::spawn(run(cluster)).abort_on_drop() }
     }
 }
@@ -81,7 +81,7 @@ async fn renew_when_due(cluster: &Cluster, has_failed: &mut bool) -> Result<!> {
 
 /// Gives every lease its full TTL. A lease that has already expired is revoked before the call
 /// returns, so the call fails if a frozen cluster has such a lease.
-pub async fn renew_all(member: &Connection) -> Result<()> {
+pub(crate) async fn renew_all(member: &Connection) -> Result<()> {
     renew(member, member.leases().await?.into_iter().collect()).await.map(drop)
 }
 

@@ -10,7 +10,7 @@ use crate::cmd::migrate::connection::Connection;
 use crate::cmd::migrate::error::Result;
 
 /// Returns the lease whose revocation on `target` yields exactly `events`, if there is one.
-pub async fn ended_lease(target: &Connection, events: &[mvccpb::Event]) -> Result<Option<i64>> {
+pub(crate) async fn ended_lease(target: &Connection, events: &[mvccpb::Event]) -> Result<Option<i64>> {
     if events.iter().any(txn::is_put) {
         return Ok(None);
     }
@@ -23,7 +23,7 @@ pub async fn ended_lease(target: &Connection, events: &[mvccpb::Event]) -> Resul
 }
 
 /// Returns a transaction for `events` in which the deletions of adjacent keys are ranges.
-pub async fn with_ranges(target: &Connection, events: &[mvccpb::Event]) -> Result<pb::TxnRequest> {
+pub(crate) async fn with_ranges(target: &Connection, events: &[mvccpb::Event]) -> Result<pb::TxnRequest> {
     let mut ops = Vec::new();
     let are_ascending_deletions = |a: &_, b: &_| !txn::is_put(a) && !txn::is_put(b) && key_of(a) < key_of(b);
     let mut runs: Vec<_> = events.chunk_by(are_ascending_deletions).rev().collect();

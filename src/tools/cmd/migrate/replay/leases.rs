@@ -13,7 +13,7 @@ use crate::cmd::migrate::error::{Error, Result};
 use crate::cmd::migrate::target::{ENDED_LEASE_TTL_SECONDS, LeaseCheck};
 
 /// Copies leases between two connections.
-pub struct Leases<'a> {
+pub(crate) struct Leases<'a> {
     /// A member of the source.
     pub source: &'a Connection,
     /// A member of the target. No replayed write is in flight on it.
@@ -29,13 +29,13 @@ pub struct Leases<'a> {
 impl Leases<'_> {
     /// Makes the leases `ids` exist on the target with the source's TTLs. Returns one whose TTL
     /// still differs, if any: its ID was granted again, and the old lease still has keys here.
-    pub async fn copy(&self, ids: impl IntoIterator<Item = i64>) -> Result<Option<i64>> {
+    pub(crate) async fn copy(&self, ids: impl IntoIterator<Item = i64>) -> Result<Option<i64>> {
         first_false(ids, async |id| self.copy_one(id).await).await
     }
 
     /// Makes all leases match, as far as the replayed revisions allow. With `keeps_surplus`, leases
     /// that only the target has are left to expire, because clients may have granted them.
-    pub async fn sync(&self, check: LeaseCheck, keeps_surplus: bool) -> Result<()> {
+    pub(crate) async fn sync(&self, check: LeaseCheck, keeps_surplus: bool) -> Result<()> {
         let (wanted, present) = try_join(self.source.leases(), self.target.leases()).await?;
         let unchecked = wanted.iter().copied().filter(|id| check.covers_all() || !present.contains(id));
         let surplus = present.difference(&wanted).copied().filter(|_| !keeps_surplus);
@@ -45,7 +45,7 @@ impl Leases<'_> {
     }
 
     /// Returns the error for a lease that cannot be made to match.
-    pub fn difference(&self, id: i64) -> Error {
+    pub(crate) fn difference(&self, id: i64) -> Error {
         let source = self.source.endpoint();
         Error::Diverged(format!("{} does not match {source}: lease {id:x} differs", self.target.endpoint()))
     }
@@ -90,7 +90,7 @@ impl Leases<'_> {
 }
 
 /// Returns the keys that are attached to a lease, in no particular order.
-pub async fn keys_of(member: &Connection, id: i64) -> Result<Vec<Bytes>> {
+pub(crate) async fn keys_of(member: &Connection, id: i64) -> Result<Vec<Bytes>> {
     let request = member.request(pb::LeaseTimeToLiveRequest { id, keys: true });
     Ok(member.call(member.session.lease().lease_time_to_live(request)).await?.keys)
 }

@@ -6,7 +6,7 @@
 //! state is needed, because the target's revision is the resume point.
 
 mod claim;
-pub mod keeper;
+pub(crate) mod keeper;
 mod large;
 mod leases;
 mod txn;
@@ -44,7 +44,7 @@ const LIMIT_ERRORS: [&str; 5] =
 
 /// The settings of a [`Replayer`].
 #[derive(Clone)]
-pub struct Options {
+pub(crate) struct Options {
     /// `--finish`.
     pub is_finishing: bool,
     /// `--fence`.
@@ -60,7 +60,7 @@ pub struct Options {
 }
 
 /// Replays the source's changes onto a running cluster.
-pub struct Replayer {
+pub(crate) struct Replayer {
     /// The settings.
     pub options: Options,
     source: Cluster,
@@ -90,7 +90,7 @@ pub struct Replayer {
 
 impl Replayer {
     /// Creates a replayer onto `cluster`. It takes over a `keeper` that already renews its leases.
-    pub fn new(source: Cluster, cluster: Cluster, options: Options, keeper: Option<Keeper>) -> Self {
+    pub(crate) fn new(source: Cluster, cluster: Cluster, options: Options, keeper: Option<Keeper>) -> Self {
         Self {
             options,
             source,
@@ -112,12 +112,12 @@ impl Replayer {
     }
 
     /// Returns the connection to the target.
-    pub fn member(&self) -> &Connection {
+    pub(crate) fn member(&self) -> &Connection {
         self.member.as_ref().expect("`open` has connected")
     }
 
     /// Checks that the target has a quorum, has taken no other write and has no alarm.
-    pub async fn require_ready(&mut self) -> Result<()> {
+    pub(crate) async fn require_ready(&mut self) -> Result<()> {
         self.unanswered.require_none().await?;
         self.check_revision().await?;
         let errors = self.member().status().await?.response.errors;
@@ -132,7 +132,7 @@ impl Replayer {
     }
 
     /// Gives the leases `ids` their TTLs from the source, whose final revision the target has.
-    pub async fn recheck_leases(&mut self, source: &Connection, ids: BTreeSet<i64>) -> Result<()> {
+    pub(crate) async fn recheck_leases(&mut self, source: &Connection, ids: BTreeSet<i64>) -> Result<()> {
         let existing = source.granted_ttls(ids).await?.into_keys();
         let differing = self.leases(source).copy(existing).await;
         self.refresh_keeper();
@@ -140,7 +140,7 @@ impl Replayer {
     }
 
     /// Ends the replication: the target takes clients' writes, and its leases start to count down.
-    pub async fn hand_over(&mut self) -> Result<()> {
+    pub(crate) async fn hand_over(&mut self) -> Result<()> {
         self.unanswered.require_none().await?;
         let mut member = self.cluster.connect().await?;
         if !member.status().await?.freezes().is_empty() {
@@ -158,23 +158,23 @@ impl Replayer {
     }
 
     /// Returns true if the target's leases would expire without this process.
-    pub fn keeps_leases(&self) -> bool {
+    pub(crate) fn keeps_leases(&self) -> bool {
         self.keeper.is_some()
     }
 
     /// Stops renewing the leases of a target that is no longer a copy.
-    pub fn release_leases(&mut self) {
+    pub(crate) fn release_leases(&mut self) {
         self.keeper = None;
     }
 
     /// Forgets what is known about the target, because the operator may restore it again.
-    pub fn reset(&mut self) {
+    pub(crate) fn reset(&mut self) {
         let fresh = Self::new(self.source.clone(), self.cluster.clone(), self.options.clone(), self.keeper.take());
         *self = Self { unanswered: std::mem::take(&mut self.unanswered), ..fresh };
     }
 
     /// Like [`Target::check_users`], but leaves out the passwords that a switch would copy.
-    pub async fn preview_users(&mut self, source: &Connection) -> Result<()> {
+    pub(crate) async fn preview_users(&mut self, source: &Connection) -> Result<()> {
         self.compare_users(source, !self.options.copies_passwords).await
     }
 

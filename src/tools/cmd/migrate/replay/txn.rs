@@ -25,7 +25,7 @@ const EVIDENCE_MAX: usize = 4;
 
 /// Returns one transaction for each of the leading `revisions` that can be sent together. Returns
 /// none if the first revision is too large for a batch.
-pub fn batch(revisions: &[&[mvccpb::Event]], is_for_replica: bool) -> Vec<pb::TxnRequest> {
+pub(crate) fn batch(revisions: &[&[mvccpb::Event]], is_for_replica: bool) -> Vec<pb::TxnRequest> {
     let mut txns = Vec::new();
     let mut evidence: Vec<pb::Compare> = Vec::new();
     let mut written = HashSet::new();
@@ -67,17 +67,17 @@ pub fn batch(revisions: &[&[mvccpb::Event]], is_for_replica: bool) -> Vec<pb::Tx
 }
 
 /// Returns the records that a revision puts.
-pub fn puts(events: &[mvccpb::Event]) -> impl Iterator<Item = &Record> {
+pub(crate) fn puts(events: &[mvccpb::Event]) -> impl Iterator<Item = &Record> {
     events.iter().filter(|event| is_put(event)).filter_map(|event| event.kv.as_ref())
 }
 
 /// Returns true for a put, and false for a deletion.
-pub fn is_put(event: &mvccpb::Event) -> bool {
+pub(crate) fn is_put(event: &mvccpb::Event) -> bool {
     event.r#type() == mvccpb::event::EventType::Put
 }
 
 /// Returns the operation that reproduces an event.
-pub fn op_for(event: &mvccpb::Event) -> Option<Op> {
+pub(crate) fn op_for(event: &mvccpb::Event) -> Option<Op> {
     let record = event.kv.as_ref()?;
     let key = Bytes::copy_from_slice(record.key());
     if !is_put(event) {
@@ -90,7 +90,7 @@ pub fn op_for(event: &mvccpb::Event) -> Option<Op> {
 /// Builds the transaction of `ops`, which reproduce `events`. Its conditions keep a copy that
 /// arrives late, over a connection that was given up, from being applied again. `unanswered` covers
 /// the exception.
-pub fn guarded(events: &[mvccpb::Event], ops: Vec<Op>) -> pb::TxnRequest {
+pub(crate) fn guarded(events: &[mvccpb::Event], ops: Vec<Op>) -> pb::TxnRequest {
     let mut txn = nest(ops);
     if let Some(event) = events.first()
         && let Some(record) = &event.kv

@@ -23,7 +23,7 @@ const DELETION_DELAY_MAX: Duration = Duration::from_secs(120);
 
 /// The batches that got no response. A member gets no further batch while it is silent.
 #[derive(Default)]
-pub struct Unanswered(Vec<Batch>);
+pub(crate) struct Unanswered(Vec<Batch>);
 
 struct Batch {
     member: Arc<Member>,
@@ -34,19 +34,19 @@ struct Batch {
 
 impl Unanswered {
     /// Records that `revisions` are about to be sent.
-    pub fn begin(&mut self, target: &Connection, revisions: &[&[mvccpb::Event]]) {
+    pub(crate) fn begin(&mut self, target: &Connection, revisions: &[&[mvccpb::Event]]) {
         let puts = revisions.iter().filter(|_| !target.is_replicator).flat_map(|events| txn::puts(events));
         let created = puts.filter(|put| put.version() == 1).map(|put| put.key().to_vec()).collect();
         self.0.push(Batch { member: target.member.clone(), created, age: Clock::system() });
     }
 
     /// Records that the last batch has all its responses.
-    pub fn complete(&mut self) {
+    pub(crate) fn complete(&mut self) {
         self.0.pop();
     }
 
     /// Forgets the batches of members that serve again, or whose process has exited.
-    pub async fn probe(&mut self) {
+    pub(crate) async fn probe(&mut self) {
         for index in (0..self.0.len()).rev() {
             let batch = &self.0[index];
             if batch.created.is_empty()
@@ -58,14 +58,14 @@ impl Unanswered {
     }
 
     /// Fails if `events` delete a key that a late write could create again.
-    pub fn require_safe(&self, events: &[mvccpb::Event]) -> Result<()> {
+    pub(crate) fn require_safe(&self, events: &[mvccpb::Event]) -> Result<()> {
         let deleted = || events.iter().filter(|event| !txn::is_put(event)).filter_map(|event| event.kv.as_ref());
         let mut recent = self.0.iter().filter(|batch| batch.age.now() < DELETION_DELAY_MAX);
         recent.find(|batch| deleted().any(|record| batch.created.contains(record.key()))).map_or(Ok(()), Batch::error)
     }
 
     /// Fails if any late write could still arrive.
-    pub async fn require_none(&mut self) -> Result<()> {
+    pub(crate) async fn require_none(&mut self) -> Result<()> {
         self.probe().await;
         self.0.first().map_or(Ok(()), Batch::error)
     }

@@ -13,7 +13,7 @@ use crate::cmd::migrate::passwords;
 
 /// Makes the side that `record` names as active admit clients. Fails if something that this
 /// directory has no record of shuts them out, because the latest writes may then be elsewhere.
-pub async fn open(cluster: &Cluster, member: &mut Connection, record: &Record) -> Result<()> {
+pub(crate) async fn open(cluster: &Cluster, member: &mut Connection, record: &Record) -> Result<()> {
     let status = member.status().await?;
     let freezes = status.freezes();
     let is_frozen_by_other = freezes.iter().any(|owner| !record.freezes.contains(owner));
@@ -35,7 +35,7 @@ pub async fn open(cluster: &Cluster, member: &mut Connection, record: &Record) -
 
 /// Lifts the freezes of abandoned switches whenever one appears. A request that has timed out, or
 /// whose process was killed, can still take effect.
-pub async fn lift_late_freezes(cluster: Cluster, abandoned: Vec<u32>) -> ! {
+pub(crate) async fn lift_late_freezes(cluster: Cluster, abandoned: Vec<u32>) -> ! {
     let mut warnings = Schedule::every(REPORT_INTERVAL);
     loop {
         let Err(error) = poll_freezes(&cluster, &abandoned).await;
@@ -61,7 +61,7 @@ async fn poll_freezes(cluster: &Cluster, abandoned: &[u32]) -> Result<!> {
 
 /// Fails if the cluster names users by their certificates, which a proxy cannot present.
 /// `has_certificate` says that the migration itself connects with one.
-pub async fn require_servable(member: &Connection, has_certificate: bool) -> Result<()> {
+pub(crate) async fn require_servable(member: &Connection, has_certificate: bool) -> Result<()> {
     if !has_certificate || !Access::read(member).await?.has_own_auth() {
         return Ok(());
     }

@@ -19,7 +19,7 @@ use crate::cmd::migrate::verify::Verified;
 const MEMBER_GRACE: Duration = Duration::from_secs(2);
 
 /// A switch that is ready for its hold.
-pub struct Attempt {
+pub(crate) struct Attempt {
     /// The comparison before the hold.
     pub verified: Verified,
     /// Keeps the old side's leases from running out while it is frozen. They would otherwise be
@@ -33,7 +33,7 @@ pub struct Attempt {
 
 impl Attempt {
     /// Compares both sides while clients are still served.
-    pub async fn compare(follower: &mut Follower<Replayer>, feed: &mut Feed) -> Result<Verified> {
+    pub(crate) async fn compare(follower: &mut Follower<Replayer>, feed: &mut Feed) -> Result<Verified> {
         follower.target.check_users(&feed.source).await?;
         close_gap(follower, feed).await?;
         follower.verify(feed).await
@@ -41,7 +41,7 @@ impl Attempt {
 
     /// Does everything else that takes time. It renews all leases of the active side, so it comes
     /// after the checks: a switch that is refused again and again must not keep dead clients' leases.
-    pub async fn prepare(
+    pub(crate) async fn prepare(
         proxy: &Proxy,
         to: Side,
         verified: Verified,
@@ -65,7 +65,7 @@ impl Attempt {
 
     /// Holds the clients' calls, freezes the active side as `owner`, and proves that the other side
     /// has everything. The calls stay held, whatever the outcome.
-    pub async fn hold(
+    pub(crate) async fn hold(
         &mut self,
         proxy: &Proxy,
         owner: u32,

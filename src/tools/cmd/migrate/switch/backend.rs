@@ -16,10 +16,10 @@ use crate::proxy::member::Member;
 use crate::proxy::upstream::Upstream;
 
 /// The headers that carry a token.
-pub const TOKEN_HEADERS: [&str; 2] = ["token", "authorization"];
+pub(crate) const TOKEN_HEADERS: [&str; 2] = ["token", "authorization"];
 
 /// A cluster behind the proxy.
-pub struct Backend {
+pub(crate) struct Backend {
     /// The members, with failover.
     pub upstream: Upstream,
     /// True if every member may be asked for progress; see `streams`. Set before a switch.
@@ -33,7 +33,7 @@ pub struct Backend {
 
 impl Backend {
     /// Creates a backend that connects on first use.
-    pub fn new(cluster: &Cluster) -> Self {
+    pub(crate) fn new(cluster: &Cluster) -> Self {
         Self {
             upstream: Upstream::of(cluster.members().iter().map(|member| member.remote().clone())),
             has_ordered_progress: AtomicBool::new(false),
@@ -44,13 +44,13 @@ impl Backend {
     }
 
     /// Returns the tally in which forwarded calls are counted.
-    pub fn tally(&self) -> &Arc<Tally> {
+    pub(crate) fn tally(&self) -> &Arc<Tally> {
         self.cluster.tally()
     }
 
     /// Reads with the token of `login` over the connection that the clients' calls will take. Its
     /// member is then known to be reachable and up to date. Fails over if it is not.
-    pub async fn prepare(&self, login: &Connection) -> Result<()> {
+    pub(crate) async fn prepare(&self, login: &Connection) -> Result<()> {
         // The cluster may have been restored since it was last active.
         self.raft_index.store(0, Ordering::Relaxed);
         *self.connection.lock() = Some(login.clone());
@@ -69,7 +69,7 @@ impl Backend {
     ///
     /// A simple token ends with a Raft index, and etcd waits until its own log reaches that index
     /// before it looks the token up.
-    pub async fn defuse_foreign_token(&self, headers: &mut HeaderMap) {
+    pub(crate) async fn defuse_foreign_token(&self, headers: &mut HeaderMap) {
         for name in TOKEN_HEADERS {
             let index = headers.get(name).and_then(|token| token.to_str().ok()?.split_once('.')?.1.parse().ok());
             let Some(index): Option<u64> = index else { continue };

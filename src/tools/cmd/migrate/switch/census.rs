@@ -20,7 +20,7 @@ use crate::cmd::migrate::tally::{Counts, Tally, Use};
 use crate::connect::source::Source;
 
 /// Time for which a cluster must show no direct call.
-pub const WINDOW: Duration = Duration::from_secs(10);
+pub(crate) const WINDOW: Duration = Duration::from_secs(10);
 const INTERVAL: Duration = Duration::from_millis(500);
 /// Number of consecutive readings that must show a client. A member learns late of the end of a
 /// stream.
@@ -32,7 +32,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 const WAY_ON: &str = "--allow-direct-clients";
 
 /// Makes sources for a list of endpoints, with the TLS flags of the command.
-pub type Connector = Arc<dyn Fn(&str) -> Result<Vec<Source>, String> + Send + Sync>;
+pub(crate) type Connector = Arc<dyn Fn(&str) -> Result<Vec<Source>, String> + Send + Sync>;
 
 /// Bounds on the direct calls since an unknown time, from one scrape of all members.
 struct Reading {
@@ -44,7 +44,7 @@ struct Reading {
 }
 
 /// Observes `cluster` for [`WINDOW`], and fails as soon as a direct client is proven.
-pub async fn require_no_direct_clients(cluster: Cluster, connector: Connector) -> Result<()> {
+pub(crate) async fn require_no_direct_clients(cluster: Cluster, connector: Connector) -> Result<()> {
     let members = find_members(&cluster, &connector).await?;
     let mut baseline = [i64::MAX; Use::ALL.len()];
     let mut streak = 0;

@@ -27,7 +27,7 @@ const CONNECTIONS_MAX: usize = 8;
 
 /// The operator's command.
 #[derive(Serialize, Deserialize)]
-pub struct Order {
+pub(crate) struct Order {
     /// The side that is to serve the clients; `None` for `--status`.
     pub side: Option<Side>,
     /// `--allow-direct-clients`.
@@ -39,7 +39,7 @@ pub struct Order {
 }
 
 /// An order, and the way back to the operator.
-pub struct Request {
+pub(crate) struct Request {
     /// The command.
     pub order: Order,
     response: oneshot::Sender<Result<String, String>>,
@@ -47,12 +47,12 @@ pub struct Request {
 
 impl Request {
     /// Returns true if the operator has interrupted the command.
-    pub fn is_withdrawn(&self) -> bool {
+    pub(crate) fn is_withdrawn(&self) -> bool {
         self.response.is_closed()
     }
 
     /// Logs the outcome of a switch. Sends any outcome if the operator is still waiting.
-    pub fn respond(self, outcome: Result<String, String>) {
+    pub(crate) fn respond(self, outcome: Result<String, String>) {
         let (Ok(text) | Err(text)) = &outcome;
         if self.order.side.is_some() {
             print_stderr(text);
@@ -62,7 +62,7 @@ impl Request {
 }
 
 /// Listens in `dir`, which the caller has locked.
-pub fn listen(dir: &Path) -> Result<mpsc::Receiver<Request>> {
+pub(crate) fn listen(dir: &Path) -> Result<mpsc::Receiver<Request>> {
     let path = dir.join(SOCKET_FILE);
     let bind = || {
         if fs::exists(&path)? {
@@ -100,7 +100,7 @@ async fn serve(mut stream: UnixStream, requests: mpsc::Sender<Request>) -> io::R
 
 /// Sends `order` to the migration that runs in `dir`, and waits for the outcome. The inner error is a
 /// refusal.
-pub async fn command(dir: &Path, order: &Order) -> Result<Result<String, String>> {
+pub(crate) async fn command(dir: &Path, order: &Order) -> Result<Result<String, String>> {
     let mut stream = UnixStream::connect(dir.join(SOCKET_FILE)).await.map_err(|error| {
         Error::Fatal(format!("cannot reach a kelson migrate that runs with --state-dir {}: {error}", dir.display()))
     })?;

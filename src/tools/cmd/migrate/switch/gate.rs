@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use super::side::Side;
 
 /// Admits calls to the active side.
-pub struct Gate(watch::Sender<State>);
+pub(crate) struct Gate(watch::Sender<State>);
 
 struct State {
     side: Side,
@@ -27,7 +27,7 @@ struct State {
 }
 
 /// A call's admission. A write is in flight until this is dropped.
-pub struct Pass<'a> {
+pub(crate) struct Pass<'a> {
     /// The side that gets the call.
     pub side: Side,
     /// Cancelled when that side stops being the active one.
@@ -39,7 +39,7 @@ pub struct Pass<'a> {
 
 impl Gate {
     /// Creates a gate that holds calls until [`Gate::release`].
-    pub fn new(side: Side) -> Self {
+    pub(crate) fn new(side: Side) -> Self {
         let state = State {
             side,
             is_held: true,
@@ -53,7 +53,7 @@ impl Gate {
     }
 
     /// Waits until calls are not held.
-    pub async fn admit(&self, is_write: bool) -> Pass<'_> {
+    pub(crate) async fn admit(&self, is_write: bool) -> Pass<'_> {
         loop {
             let mut pass = None;
             // The check and the count are one step, so no write slips past a hold.
@@ -73,7 +73,7 @@ impl Gate {
     }
 
     /// Holds new calls, and waits for the writes in flight.
-    pub async fn hold_and_drain(&self) {
+    pub(crate) async fn hold_and_drain(&self) {
         self.0.send_modify(|state| {
             state.is_held = true;
             state.holds += 1;
@@ -83,7 +83,7 @@ impl Gate {
     }
 
     /// Makes the other side the active one, and tells the open calls.
-    pub fn change_side(&self) {
+    pub(crate) fn change_side(&self) {
         self.0.send_modify(|state| {
             assert!(state.is_held && state.writes_in_flight == 0, "the side changes only after a drain");
             state.side = state.side.other();
@@ -92,7 +92,7 @@ impl Gate {
     }
 
     /// Lets calls pass.
-    pub fn release(&self) {
+    pub(crate) fn release(&self) {
         self.0.send_modify(|state| {
             if std::mem::take(&mut state.is_held) {
                 state.last_hold = state.hold_clock.now();
@@ -101,7 +101,7 @@ impl Gate {
     }
 
     /// Returns the length of the last hold that has ended.
-    pub fn last_hold(&self) -> Duration {
+    pub(crate) fn last_hold(&self) -> Duration {
         self.0.borrow().last_hold
     }
 
@@ -112,7 +112,7 @@ impl Gate {
 
 impl Pass<'_> {
     /// Returns true if a hold has begun since the admission, so that a freeze may have hit the call.
-    pub fn has_met_hold(&self) -> bool {
+    pub(crate) fn has_met_hold(&self) -> bool {
         self.gate.0.borrow().holds != self.holds
     }
 }

@@ -15,12 +15,12 @@
 mod active;
 mod attempt;
 mod backend;
-pub mod census;
-pub mod control;
+pub(crate) mod census;
+pub(crate) mod control;
 mod gate;
 mod proxy;
 mod record;
-pub mod side;
+pub(crate) mod side;
 mod status;
 mod streams;
 
@@ -65,7 +65,7 @@ const OPEN_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The settings of a migration that serves clients.
-pub struct Options {
+pub(crate) struct Options {
     /// `--from` and `--to`.
     pub clusters: Sides<Cluster>,
     /// Reaches the members that those flags omit.
@@ -98,7 +98,7 @@ struct Switch {
 
 /// Serves and follows until a signal arrives. Once it has started, trouble with the side that
 /// follows never stops it, because the clients depend on it.
-pub async fn serve(options: Options, progress: SharedProgress) -> Result<String> {
+pub(crate) async fn serve(options: Options, progress: SharedProgress) -> Result<String> {
     let state = StateDir::open(&options.state_dir, options.clusters.map(Cluster::endpoints))?;
     let transports =
         Transports::open(&options.listener, &Clock::system()).map_err(|error| Error::Fatal(error.to_string()))?;

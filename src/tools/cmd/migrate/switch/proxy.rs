@@ -77,7 +77,7 @@ impl Kind {
 }
 
 /// The state that all client connections share.
-pub struct Proxy {
+pub(crate) struct Proxy {
     /// Decides when and where calls go.
     pub gate: Gate,
     /// The two clusters.
@@ -91,7 +91,7 @@ pub struct Proxy {
 
 impl Proxy {
     /// Creates a proxy that holds calls for `active`.
-    pub fn new(clusters: &Sides<Cluster>, active: Side) -> Self {
+    pub(crate) fn new(clusters: &Sides<Cluster>, active: Side) -> Self {
         Self {
             gate: Gate::new(active),
             backends: clusters.map(|cluster| Arc::new(Backend::new(cluster))),
@@ -102,7 +102,7 @@ impl Proxy {
     }
 
     /// Handles a request that arrived at the `local` address.
-    pub async fn handle(&self, request: Request<Incoming>, local: SocketAddr) -> Response<Body> {
+    pub(crate) async fn handle(&self, request: Request<Incoming>, local: SocketAddr) -> Response<Body> {
         if !is_grpc(&request) {
             return match request.uri().path() {
                 "/health" => health_response(self.health_error().await),

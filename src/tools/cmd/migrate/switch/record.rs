@@ -29,7 +29,7 @@ const FREEZES_MAX: usize = 256;
 
 /// The durable state of the switch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
+pub(crate) struct Record {
     /// The side that serves the clients.
     pub active: Side,
     /// True from the decision to switch until the active side is known to admit clients.
@@ -50,7 +50,7 @@ struct Stored {
 }
 
 /// A locked state directory.
-pub struct StateDir {
+pub(crate) struct StateDir {
     /// The record that was last read or written.
     pub record: Record,
     /// True until a record has been written.
@@ -62,7 +62,7 @@ pub struct StateDir {
 
 impl StateDir {
     /// Opens or creates the directory for a migration between `endpoints`.
-    pub fn open(dir: &Path, endpoints: Sides<Vec<String>>) -> Result<Self> {
+    pub(crate) fn open(dir: &Path, endpoints: Sides<Vec<String>>) -> Result<Self> {
         let failure = |error: io::Error| Error::Fatal(format!("--state-dir {}: {error}", dir.display()));
         let missing = dir.ancestors().take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists()).count();
         DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failure)?;
@@ -93,7 +93,7 @@ impl StateDir {
     }
 
     /// Changes the record durably. After an error, the file has either the old or the new record.
-    pub fn update(&mut self, change: impl FnOnce(&mut Record)) -> Result<()> {
+    pub(crate) fn update(&mut self, change: impl FnOnce(&mut Record)) -> Result<()> {
         let mut record = self.record.clone();
         change(&mut record);
         let stored = Stored {
@@ -112,7 +112,7 @@ impl StateDir {
     }
 
     /// Records and returns the owner for a new freeze.
-    pub fn new_freeze(&mut self) -> Result<u32> {
+    pub(crate) fn new_freeze(&mut self) -> Result<u32> {
         // Never 0, which belongs to `--finish`.
         let owner = u32::from_le_bytes(random_bytes()) | 1;
         self.update(|record| {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// One of the two clusters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Side {
+pub(crate) enum Side {
     /// The cluster of `--from`.
     Source,
     /// The cluster of `--to`.
@@ -17,7 +17,7 @@ pub enum Side {
 
 impl Side {
     /// Returns the opposite side.
-    pub fn other(self) -> Self {
+    pub(crate) fn other(self) -> Self {
         match self {
             Self::Source => Self::Target,
             Self::Target => Self::Source,
@@ -35,7 +35,7 @@ impl fmt::Display for Side {
 }
 
 /// A value for each side.
-pub struct Sides<T> {
+pub(crate) struct Sides<T> {
     /// The value for [`Side::Source`].
     pub source: T,
     /// The value for [`Side::Target`].
@@ -44,7 +44,7 @@ pub struct Sides<T> {
 
 impl<T> Sides<T> {
     /// Converts both values.
-    pub fn map<U>(&self, convert: impl Fn(&T) -> U) -> Sides<U> {
+    pub(crate) fn map<U>(&self, convert: impl Fn(&T) -> U) -> Sides<U> {
         Sides { source: convert(&self.source), target: convert(&self.target) }
     }
 }

@@ -21,7 +21,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 /// A gRPC message starts with a compression flag and its length.
-pub const PREFIX_BYTES: usize = 5;
+pub(crate) const PREFIX_BYTES: usize = 5;
 /// The start of a message that is inspected. A progress notification is shorter.
 const HEAD_BYTES_MAX: usize = 128;
 /// A `WatchRequest` with an empty `progress_request`.
@@ -34,18 +34,18 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_millis(500);
 const PROGRESS_ATTEMPTS: u32 = 5;
 
 /// Returns the status that ends a stream.
-pub fn switched() -> Status {
+pub(crate) fn switched() -> Status {
     Status::unavailable("the migration has switched to another cluster")
 }
 
 /// Returns true if etcd of this version never sends a requested notification ahead of an event.
-pub fn has_ordered_progress(version: (u32, u32, u32)) -> bool {
+pub(crate) fn has_ordered_progress(version: (u32, u32, u32)) -> bool {
     version >= (3, 5, 13) || matches!(version, (3, 4, 31..))
 }
 
 /// The way in which a stream ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub(crate) enum Ending {
     /// After the current message.
     AtOnce,
     /// After the progress notification.
@@ -57,7 +57,7 @@ pub enum Ending {
 
 impl Ending {
     /// Returns the ending for a watch with these request headers.
-    pub fn of_watch(headers: &HeaderMap) -> Self {
+    pub(crate) fn of_watch(headers: &HeaderMap) -> Self {
         match headers.get("client-api-version").map(HeaderValue::as_bytes) {
             Some(b"3.2" | b"3.3" | b"3.4" | b"3.5") => Self::WithNewProgress,
             _ => Self::WithProgress,
@@ -66,7 +66,11 @@ impl Ending {
 }
 
 /// Forwards a watch's requests until `retired`. Then it asks for progress if `may_ask` says so.
-pub fn watch_requests(body: Body, retired: CancellationToken, may_ask: impl Fn() -> bool + Send + 'static) -> Body {
+pub(crate) fn watch_requests(
+    body: Body,
+    retired: CancellationToken,
+    may_ask: impl Fn() -> bool + Send + 'static,
+) -> Body {
     let forwarded = stream::unfold((Messages::new(body), retired.clone()), async |(mut messages, retired)| {
         tokio::select! {
             biased;
@@ -86,7 +90,7 @@ pub fn watch_requests(body: Body, retired: CancellationToken, may_ask: impl Fn()
 }
 
 /// Forwards responses until `retired`, and then ends the stream.
-pub fn responses(body: Body, retired: CancellationToken, ending: Ending) -> Body {
+pub(crate) fn responses(body: Body, retired: CancellationToken, ending: Ending) -> Body {
     let deadline = retired.clone().cancelled_owned().then(async move |()| {
         if ending != Ending::AtOnce {
             tokio::time::sleep(PROGRESS_TIMEOUT).await;

@@ -26,8 +26,8 @@ use crate::args::ExitError;
 use crate::args::quote::quote;
 use crate::client::Client;
 
-pub const BITMAPS: &[u8] = b"ranges/";
-pub const ADDRESSES: &[u8] = b"ipaddresses/";
+pub(crate) const BITMAPS: &[u8] = b"ranges/";
+pub(crate) const ADDRESSES: &[u8] = b"ipaddresses/";
 const BITMAP_NAMES: [&str; 3] = ["servicenodeports", "serviceips", "secondaryserviceips"];
 /// The API server accepts no range with more addresses.
 const BITS_MAX: u128 = 1 << 20;
@@ -35,7 +35,7 @@ const BITS_MAX: u128 = 1 << 20;
 const ATTEMPTS_MAX: usize = 20;
 
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub enum Allocation {
+pub(crate) enum Allocation {
     NodePort(u64),
     ClusterIp(IpAddr),
     PodRange(String),
@@ -43,7 +43,7 @@ pub enum Allocation {
 
 impl Allocation {
     /// Returns the allocations of an object, or `None` if it may have some that cannot be read.
-    pub fn all_of(resource: &[u8], value: &[u8]) -> Option<Vec<Self>> {
+    pub(crate) fn all_of(resource: &[u8], value: &[u8]) -> Option<Vec<Self>> {
         if resource != SERVICES && resource != NODES {
             return Some(Vec::new());
         }

@@ -7,9 +7,9 @@
 use prost::Message;
 
 /// An encrypted value continues with `PROVIDER:VERSION:NAME:`.
-pub const MAGIC: &[u8] = b"k8s:enc:";
+pub(crate) const MAGIC: &[u8] = b"k8s:enc:";
 /// The provider that reads unencrypted values.
-pub const IDENTITY: &str = "identity";
+pub(crate) const IDENTITY: &str = "identity";
 
 /// The `EncryptedObject` message of KMS v2, in which one provider has many keys.
 #[derive(Message)]
@@ -19,7 +19,7 @@ struct KmsEnvelope {
 }
 
 /// Returns the name of the key of a value, such as `aescbc:v1:key1` or `kms:v2:PROVIDER:KEY_ID`.
-pub fn key_name(value: &[u8]) -> String {
+pub(crate) fn key_name(value: &[u8]) -> String {
     let Some(rest) = value.strip_prefix(MAGIC) else { return IDENTITY.to_owned() };
     let mut parts = rest.splitn(4, |byte| *byte == b':');
     let name = parts.by_ref().take(3).map(String::from_utf8_lossy).collect::<Vec<_>>().join(":");

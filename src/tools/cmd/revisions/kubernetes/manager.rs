@@ -17,7 +17,7 @@ use super::metadata::tree;
 use crate::args::{ExitError, Flag, switch};
 use crate::client::Client;
 
-pub const STOPPED: Flag =
+pub(crate) const STOPPED: Flag =
     switch("controller-manager-stopped", "Declare that no kube-controller-manager runs until this command ends.");
 
 const LEASE: &[u8] = b"leases/kube-system/kube-controller-manager";
@@ -32,7 +32,7 @@ const OBSERVATION: Duration = Duration::from_secs(3);
 
 /// The state of the controller manager in which the objects of a plan can be written.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Need {
+pub(crate) enum Need {
     Nothing,
     /// Objects may have owners, and a stalled collector could delete them after the final check.
     Running,
@@ -44,7 +44,7 @@ pub enum Need {
 
 impl Need {
     /// Returns the step that the operator must take before the plan can be applied.
-    pub fn step(self) -> Option<&'static str> {
+    pub(crate) fn step(self) -> Option<&'static str> {
         match self {
             Self::Nothing | Self::Running => None,
             Self::Restarted => Some(
@@ -59,7 +59,7 @@ impl Need {
     }
 }
 
-pub struct Manager<'a> {
+pub(crate) struct Manager<'a> {
     client: &'a Client,
     lease: Keys,
     need: Need,
@@ -67,12 +67,12 @@ pub struct Manager<'a> {
 }
 
 impl<'a> Manager<'a> {
-    pub fn new(client: &'a Client, root: &Root, need: Need, is_stopped: bool) -> Self {
+    pub(crate) fn new(client: &'a Client, root: &Root, need: Need, is_stopped: bool) -> Self {
         Self { client, lease: Keys::single(&root.key(&[LEASE])), need, is_stopped }
     }
 
     /// Fails unless the need is met for the objects `restored`, which lie within `keys`.
-    pub async fn check(&self, server: &Server, keys: &Keys, restored: &[&[u8]]) -> Result<(), ExitError> {
+    pub(crate) async fn check(&self, server: &Server, keys: &Keys, restored: &[&[u8]]) -> Result<(), ExitError> {
         if self.is_stopped {
             if self.is_renewed(SILENCE).await? == Some(true) {
                 return Err(failure("kube-controller-manager still renews its Lease: stop it on every node"));
@@ -94,7 +94,7 @@ impl<'a> Manager<'a> {
     }
 
     /// Gives the controllers time to act on the writes. Returns false if the controller manager stalls.
-    pub async fn observe(&self) -> Result<bool, ExitError> {
+    pub(crate) async fn observe(&self) -> Result<bool, ExitError> {
         let end = Instant::now() + OBSERVATION;
         let renewals = if self.is_stopped || self.need == Need::Nothing { 0 } else { RENEWALS_AFTER_WRITES };
         for _ in 0..renewals {

@@ -12,10 +12,10 @@ use serde_json::Value;
 use super::encryption;
 
 /// The two resources whose keys do not have the plural of their kind.
-pub const NODES: &[u8] = b"minions/";
-pub const SERVICES: &[u8] = b"services/specs/";
+pub(crate) const NODES: &[u8] = b"minions/";
+pub(crate) const SERVICES: &[u8] = b"services/specs/";
 
-pub const PROTOBUF_MAGIC: &[u8] = b"k8s\0";
+pub(crate) const PROTOBUF_MAGIC: &[u8] = b"k8s\0";
 /// The token controller deletes a Secret with this annotation if that account does not exist.
 const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
 const ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
@@ -44,7 +44,7 @@ struct Object {
 
 #[derive(Message, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Metadata {
+pub(crate) struct Metadata {
     #[prost(string, tag = "5")]
     pub uid: String,
     /// Encoded as in the object.
@@ -59,7 +59,7 @@ pub struct Metadata {
 
 #[derive(Clone, PartialEq, Message, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Owner {
+pub(crate) struct Owner {
     #[prost(string, tag = "1")]
     pub kind: String,
     #[prost(string, tag = "5")]
@@ -74,7 +74,7 @@ pub struct Owner {
 
 impl Owner {
     /// Returns false if `resource` cannot hold this kind. Only discovery has the exact plural.
-    pub fn may_be_in(&self, resource: &[u8]) -> bool {
+    pub(crate) fn may_be_in(&self, resource: &[u8]) -> bool {
         let group = self.api_version.split_once('/').map(|(group, _)| format!("{group}/"));
         let kind = self.kind.to_lowercase();
         let stem = kind.strip_suffix('y').unwrap_or(&kind);
@@ -91,18 +91,18 @@ impl Owner {
 }
 
 /// Returns the fields of an object in JSON, or of a built-in kind in protobuf.
-pub fn tree(value: &[u8]) -> Option<Value> {
+pub(crate) fn tree(value: &[u8]) -> Option<Value> {
     serde_json::from_slice(value).ok().or_else(|| readable::decode(value)).map(Value::Object)
 }
 
 /// Returns true if `value` is an object whose fields cannot be read: encrypted, in CBOR or in YAML.
-pub fn is_opaque(value: &[u8]) -> bool {
+pub(crate) fn is_opaque(value: &[u8]) -> bool {
     let is_yaml = || str::from_utf8(value).is_ok_and(|text| text.contains("\nkind: ")) && Metadata::of(value).is_none();
     value.starts_with(encryption::MAGIC) || value.starts_with(readable::CBOR_MAGIC) || is_yaml()
 }
 
 /// Returns the API version of an object in protobuf or JSON, without its group.
-pub fn version(value: &[u8]) -> Option<String> {
+pub(crate) fn version(value: &[u8]) -> Option<String> {
     let TypeMeta { api_version } = match value.strip_prefix(PROTOBUF_MAGIC) {
         Some(envelope) => Envelope::decode(envelope).ok()?.type_meta?,
         None => serde_json::from_slice(value).ok()?,
@@ -117,38 +117,38 @@ fn string_bytes<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Opt
 impl Metadata {
     /// Returns `None` unless `value` is an object in protobuf or JSON. The API server may have
     /// encrypted it.
-    pub fn of(value: &[u8]) -> Option<Self> {
+    pub(crate) fn of(value: &[u8]) -> Option<Self> {
         match value.strip_prefix(PROTOBUF_MAGIC) {
             Some(envelope) => Envelope::decode(envelope).ok()?.object?.metadata,
             None => serde_json::from_slice::<Object>(value).ok()?.metadata,
         }
     }
 
-    pub fn is_terminating(&self) -> bool {
+    pub(crate) fn is_terminating(&self) -> bool {
         self.deletion_timestamp.is_some()
     }
 
-    pub fn is_terminating_value(value: &[u8]) -> bool {
+    pub(crate) fn is_terminating_value(value: &[u8]) -> bool {
         Self::of(value).is_some_and(|metadata| metadata.is_terminating())
     }
 
     /// Returns true if `record` may have a `deletionTimestamp` that cannot be read. The first version
     /// of an object has none.
-    pub fn may_hide_termination(record: &Record) -> bool {
+    pub(crate) fn may_hide_termination(record: &Record) -> bool {
         let value = record.value();
         record.version() > 1 && (value.starts_with(encryption::MAGIC) || value.starts_with(readable::CBOR_MAGIC))
     }
 
-    pub fn has_controller(&self) -> bool {
+    pub(crate) fn has_controller(&self) -> bool {
         self.owner_references.iter().any(|owner| owner.controller)
     }
 
-    pub fn owners(&self) -> Vec<Owner> {
+    pub(crate) fn owners(&self) -> Vec<Owner> {
         self.owner_references.clone()
     }
 
     /// Returns the service account of a token.
-    pub fn account(&self) -> Option<Owner> {
+    pub(crate) fn account(&self) -> Option<Owner> {
         let (name, uid) = (self.annotations.get(ACCOUNT_NAME)?.clone(), self.annotations.get(ACCOUNT_UID)?.clone());
         Some(Owner { kind: "ServiceAccount".to_owned(), name, uid, ..Owner::default() })
     }

@@ -71,16 +71,16 @@ impl Objects {
         Self { root, accepted, refusals, depths }
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.accepted.is_empty()
     }
 
     /// Returns the keys that do not exist now.
-    pub fn absent_keys(&self) -> Vec<&[u8]> {
+    pub(crate) fn absent_keys(&self) -> Vec<&[u8]> {
         self.accepted.iter().filter(|object| object.is_absent).map(|object| object.key.as_slice()).collect()
     }
 
-    pub fn need(&self) -> Need {
+    pub(crate) fn need(&self) -> Need {
         let all = &self.accepted;
         let is_opaque = |object: &Object| object.uid.is_none() && object.resource != NAMESPACES;
         let may_be_owned = |object: &Object| is_opaque(object) || !object.restored_owners.is_empty();
@@ -104,18 +104,18 @@ impl Objects {
     ///
     /// # Errors
     /// Fails if another object has one of them.
-    pub async fn reserve(&self, client: &Client) -> Result<(), ExitError> {
+    pub(crate) async fn reserve(&self, client: &Client) -> Result<(), ExitError> {
         allocations::reserve(client, &self.root, &self.accepted).await
     }
 
     /// Forgets the objects that were not written after all.
-    pub fn retain(&mut self, written: &HashSet<Vec<u8>>) {
+    pub(crate) fn retain(&mut self, written: &HashSet<Vec<u8>>) {
         self.accepted.retain(|object| written.contains(&object.key));
         self.accepted.iter_mut().for_each(|object| object.restored_owners.clear());
     }
 
     /// Returns the keys of the objects that have been deleted or replaced, or are being deleted.
-    pub async fn find_lost(&self, client: &Client, deletions: &Deletions) -> Result<Vec<&[u8]>, ExitError> {
+    pub(crate) async fn find_lost(&self, client: &Client, deletions: &Deletions) -> Result<Vec<&[u8]>, ExitError> {
         let mut lost = Vec::new();
         for objects in self.accepted.chunks(READS_MAX) {
             let records = try_join_all(objects.iter().map(|object| live::get(client, &object.key, 0))).await?;

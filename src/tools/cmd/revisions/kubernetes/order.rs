@@ -28,7 +28,7 @@ const WORKLOADS: [&[u8]; 7] =
     [b"deployments/", b"statefulsets/", b"daemonsets/", b"cronjobs/", b"controllers/", b"replicasets/", b"jobs/"];
 
 /// The keys that an undo compares.
-pub struct Selection {
+pub(crate) struct Selection {
     ranges: Vec<Keys>,
     /// The Pods of a namespace.
     pods: Option<Keys>,
@@ -37,7 +37,7 @@ pub struct Selection {
 }
 
 impl Selection {
-    pub fn of(keys: Keys) -> Self {
+    pub(crate) fn of(keys: Keys) -> Self {
         Self { ranges: vec![keys], pods: None, left_out: HashSet::new() }
     }
 
@@ -45,7 +45,12 @@ impl Selection {
     ///
     /// # Errors
     /// Fails if the namespace controller would delete the restored objects.
-    pub async fn of_namespace(root: &Root, name: &str, old: &Source<'_>, new: &Source<'_>) -> Result<Self, ExitError> {
+    pub(crate) async fn of_namespace(
+        root: &Root,
+        name: &str,
+        old: &Source<'_>,
+        new: &Source<'_>,
+    ) -> Result<Self, ExitError> {
         let namespace = Keys::single(&root.key(&[NAMESPACES, name.as_bytes()]));
         check_namespace(&namespace, old, new).await?;
         let mut resources = root.resources(old).await?;
@@ -86,7 +91,7 @@ impl Selection {
 
     /// Passes the keys to `writer` by ascending depth, each range after the previous one has been
     /// written. A key without a depth has 0. Returns true if either state has any key.
-    pub async fn write(
+    pub(crate) async fn write(
         &self,
         writer: &mut Writer<'_>,
         depths: &HashMap<Vec<u8>, usize>,

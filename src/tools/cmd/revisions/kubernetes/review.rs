@@ -23,7 +23,7 @@ const OBJECTS_MAX: usize = 1_000_000;
 const REFERENCES: [(&[u8], &str, &[u8]); 2] =
     [(b"pods/", "nodeName", NODES), (b"persistentvolumeclaims/", "volumeName", VOLUMES)];
 
-pub struct Review<'a> {
+pub(crate) struct Review<'a> {
     client: &'a Client,
     old: &'a Source<'a>,
     root: Root,
@@ -37,7 +37,12 @@ pub struct Review<'a> {
 
 impl<'a> Review<'a> {
     /// Starts the review of an undo of keys with `prefix`, which is a root if `is_root`.
-    pub async fn new(client: &'a Client, old: &'a Source<'a>, prefix: &[u8], is_root: bool) -> Result<Self, ExitError> {
+    pub(crate) async fn new(
+        client: &'a Client,
+        old: &'a Source<'a>,
+        prefix: &[u8],
+        is_root: bool,
+    ) -> Result<Self, ExitError> {
         let found = Root::find(client, prefix).await?;
         let has_api_server = found.is_some();
         let root = if is_root { Root(prefix.to_vec()) } else { found.unwrap_or_else(|| Root(DEFAULT_ROOT.into())) };
@@ -46,7 +51,7 @@ impl<'a> Review<'a> {
     }
 
     /// Adds a write of the plan. Values of other applications are ignored.
-    pub fn add(&mut self, difference: &Difference) -> Result<(), ExitError> {
+    pub(crate) fn add(&mut self, difference: &Difference) -> Result<(), ExitError> {
         if self.objects.len() + self.deleted.len() + self.refusals.len() == OBJECTS_MAX {
             return Err(failure(format!("the plan has over {OBJECTS_MAX} Kubernetes objects: pass a longer --prefix")));
         }
@@ -115,7 +120,7 @@ impl<'a> Review<'a> {
     }
 
     /// Checks the objects against the cluster. The API server is known to have `configured_keys`.
-    pub async fn finish(mut self, configured_keys: &[String]) -> Result<Objects, ExitError> {
+    pub(crate) async fn finish(mut self, configured_keys: &[String]) -> Result<Objects, ExitError> {
         self.check_deletions().await?;
         self.check_versions().await?;
         self.check_encryption(configured_keys).await?;

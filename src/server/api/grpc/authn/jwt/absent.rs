@@ -28,7 +28,7 @@ impl Jwt {
     }
 
     /// Never called.
-    pub fn sign_extended(&self, _: &str, _: u64, _: u64) -> Option<String> {
+    pub(crate) fn sign_extended(&self, _: &str, _: u64, _: u64) -> Option<String> {
         match self.0 {}
     }
 

@@ -181,7 +181,7 @@ impl Jwt {
     }
 
     /// Like [`Jwt::sign`], but the token expires `extra_seconds` later.
-    pub fn sign_extended(&self, user: &str, revision: u64, extra_seconds: u64) -> Option<String> {
+    pub(crate) fn sign_extended(&self, user: &str, revision: u64, extra_seconds: u64) -> Option<String> {
         let exp = Duration::from_millis(self.clock.unix_millis()).saturating_add(self.ttl).as_secs();
         let header = Header { alg: self.name.to_owned(), typ: "JWT".to_owned() };
         let claims = IssuedPayload { exp: exp.saturating_add(extra_seconds), revision, username: user };

@@ -34,7 +34,7 @@ struct Unread {
 }
 
 /// The encoding of a [`Reply`].
-pub enum Encoding<M> {
+pub(crate) enum Encoding<M> {
     /// The message has all its records.
     Complete(M),
     /// The message is produced frame by frame.
@@ -96,7 +96,7 @@ impl<M: KvResponse> Reply<M> {
     }
 
     /// See [`KvResponse::counts`].
-    pub fn counts(&self) -> (i64, i64) {
+    pub(crate) fn counts(&self) -> (i64, i64) {
         self.message.counts()
     }
 
@@ -121,7 +121,7 @@ impl<M: KvResponse> Reply<M> {
     }
 
     /// Prepares the response for a transport.
-    pub fn encode(self) -> Encoding<M> {
+    pub(crate) fn encode(self) -> Encoding<M> {
         let Some(Unread { lists, source }) = self.unread else { return Encoding::Complete(self.message) };
         let segments = self.message.split(&mut Fields { lists: lists.into_iter().peekable(), next: 0 });
         Encoding::Frames(Frames { segments, source })
@@ -247,19 +247,19 @@ impl Segments {
 }
 
 /// The unsent part of a message.
-pub struct Frames {
+pub(crate) struct Frames {
     segments: Segments,
     source: Arc<Source>,
 }
 
 impl Frames {
     /// Returns the size of the message.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.segments.bytes
     }
 
     /// Yields `prefix` and the message, and reads each frame only when it is polled for.
-    pub fn into_stream(mut self, prefix: BytesMut) -> impl Stream<Item = Result<Bytes, Error>> + Send {
+    pub(crate) fn into_stream(mut self, prefix: BytesMut) -> impl Stream<Item = Result<Bytes, Error>> + Send {
         self.segments.bytes += prefix.len();
         self.segments.segments.push_front(Segment::Encoded(prefix));
         stream::try_unfold(self, |mut frames| async move {

@@ -59,7 +59,7 @@ impl RangeStream {
     }
 
     /// Yields the messages with their gRPC prefixes, one frame at a time.
-    pub fn into_frames(self) -> impl Stream<Item = Result<Bytes, Error>> + Send {
+    pub(crate) fn into_frames(self) -> impl Stream<Item = Result<Bytes, Error>> + Send {
         stream::try_unfold(self, |mut this| async move { Ok(this.next_frame().await?.map(|frame| (frame, this))) })
     }
 

@@ -69,7 +69,7 @@ pub struct SnapshotExport {
     /// Writes the database. Runs on a blocking thread.
     pub fill: FillFn,
     /// Ends an export whose pace the clients set.
-    pub is_evicted: Option<EvictionCheck>,
+    pub(crate) is_evicted: Option<EvictionCheck>,
 }
 
 /// Writes a database sequentially to a stream. An error message is passed on to the client.
@@ -154,7 +154,7 @@ impl SnapshotExporter {
     ///
     /// # Errors
     /// Fails with "too many requests" if `READERS_MAX` downloads are in progress.
-    pub fn send(self: &Arc<Self>) -> Result<ChunkStream, Error> {
+    pub(crate) fn send(self: &Arc<Self>) -> Result<ChunkStream, Error> {
         let permit = self.reader_slots.clone().try_acquire_owned().map_err(|_| Error::from(PoolError::Full))?;
         let (export, read_pool, timeouts, waiters) =
             (self.join_next_export(), self.read_pool.clone(), self.timeouts, Arc::downgrade(&self.waiters));

@@ -16,7 +16,7 @@ use kelson_base::tunable::Tunable;
 use kelson_store::storage::fs::{self, File};
 
 /// Size of every chunk except the last.
-pub const CHUNK_BYTES: usize = 128 << 10;
+pub(crate) const CHUNK_BYTES: usize = 128 << 10;
 /// Maximum number of chunks in memory per spool.
 const MEMORY_CHUNKS_MAX: Tunable<usize> = Tunable::new(32, 4);
 /// The writer waits for readers only while its average rate stays above this value. This also caps
@@ -29,7 +29,7 @@ const CACHED_BYTES_MAX: u64 = 256 << 20;
 const EVICTION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns true if the data files of an export must be released.
-pub type EvictionCheck = Box<dyn Fn() -> bool + Send>;
+pub(crate) type EvictionCheck = Box<dyn Fn() -> bool + Send>;
 
 /// Link to the next in-memory chunk, set when that chunk is written. A chunk is freed once all
 /// readers have passed it.
@@ -61,7 +61,7 @@ impl Drop for PooledBuffer {
 }
 
 /// The writing end of a spool.
-pub struct Writer {
+pub(crate) struct Writer {
     file: Option<Arc<dyn File>>,
     file_bytes: u64,
     /// Total size of the finished chunks.
@@ -73,19 +73,19 @@ pub struct Writer {
     recycle: SyncSender<Vec<u8>>,
     /// Measures the time since the writer was created.
     clock: Clock,
-    pub is_evicted: Option<EvictionCheck>,
+    pub(crate) is_evicted: Option<EvictionCheck>,
 }
 
 /// A reader's position in the spool.
 #[derive(Clone)]
-pub struct Position {
+pub(crate) struct Position {
     offset: u64,
     file_offset: u64,
     link: Link,
 }
 
 /// A chunk returned to a reader.
-pub enum Chunk {
+pub(crate) enum Chunk {
     /// The chunk is in memory.
     Memory(Bytes),
     /// The chunk must be read from the spill file, on a blocking thread.
@@ -93,13 +93,13 @@ pub enum Chunk {
 }
 
 /// Location of a chunk in the spill file.
-pub struct SpilledChunk {
+pub(crate) struct SpilledChunk {
     offset: u64,
     bytes: usize,
 }
 
 /// Creates a spool, with an empty spill file or none. Returns the writer and the start position.
-pub fn create(file: Option<Arc<dyn File>>) -> (Writer, Position) {
+pub(crate) fn create(file: Option<Arc<dyn File>>) -> (Writer, Position) {
     let chunks = MEMORY_CHUNKS_MAX.get().min(memory_budget::SNAPSHOT_CHUNKS.bytes() / CHUNK_BYTES);
     let (recycle, free) = sync_channel(chunks);
     (0..chunks).for_each(|_| drop(recycle.try_send(Vec::new())));
@@ -120,7 +120,7 @@ pub fn create(file: Option<Arc<dyn File>>) -> (Writer, Position) {
 
 impl Writer {
     /// Returns the number of bytes available to readers.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
@@ -128,7 +128,7 @@ impl Writer {
     ///
     /// # Errors
     /// Fails if the spill file cannot be written.
-    pub fn append(&mut self, bytes: &[u8]) -> io::Result<usize> {
+    pub(crate) fn append(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let accepted = bytes.len().min(CHUNK_BYTES - self.current.len());
         self.current.extend_from_slice(&bytes[..accepted]);
         if self.current.len() == CHUNK_BYTES {
@@ -151,7 +151,7 @@ impl Writer {
     ///
     /// # Errors
     /// Fails if the spill file cannot be written.
-    pub fn finish_chunk(&mut self) -> io::Result<()> {
+    pub(crate) fn finish_chunk(&mut self) -> io::Result<()> {
         let (offset, end) = (self.bytes, self.bytes + self.current.len() as u64);
         if offset == end {
             return Ok(());
@@ -188,7 +188,7 @@ impl Writer {
 impl Position {
     /// Returns the next chunk, which ends at offset `end`. The writer must already have published
     /// it.
-    pub fn advance(&mut self, end: u64) -> Chunk {
+    pub(crate) fn advance(&mut self, end: u64) -> Chunk {
         let offset = std::mem::replace(&mut self.offset, end);
         if let Some(chunk) = self.link.get().filter(|chunk| chunk.offset == offset) {
             let (bytes, next) = (chunk.bytes.clone(), chunk.next.clone());
@@ -206,7 +206,7 @@ impl SpilledChunk {
     ///
     /// # Errors
     /// Fails on an I/O error or a short read.
-    pub fn read(&self, file: &dyn File) -> io::Result<Bytes> {
+    pub(crate) fn read(&self, file: &dyn File) -> io::Result<Bytes> {
         let mut bytes = BytesMut::zeroed(self.bytes);
         match file.read_at(self.offset, &mut bytes)? == self.bytes {
             true => Ok(bytes.freeze()),
