@@ -17,8 +17,6 @@ pub mod log_pipe;
 pub mod model;
 pub mod nemesis;
 pub mod observe;
-#[path = "../../tests/support/src/operator/mod.rs"]
-pub mod operator;
 pub mod overload;
 pub mod plan;
 pub mod progress;

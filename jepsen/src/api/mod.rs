@@ -36,5 +36,7 @@ pub use self::generator::{ALARM_MEMBERS, ROOT_PASSWORD};
 pub use self::message::{Outcome, Record, Request, Response};
 pub use self::support::{BUILT_IN_KEYS, NO_VERSIONS, is_new_store, is_unsupported};
 pub use self::transport::{Call, Transport, over_channels};
-// The files shared with the differential test import these from their parent.
-use crate::{operator::random, proto};
+
+// The files shared with the differential test import these from their parent. They cannot be in
+// `test-support`, because each of the two programs generates its own messages.
+use {crate::proto, test_support::random};

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use jepsen::chaosfs::{Directories, TornPages};
-use jepsen::operator::{self, Action};
 use jepsen::plan::Plan;
 use jepsen::run::{crash, migrate, repair};
 use jepsen::storage::Storage;
 use jepsen::target::Template;
+use test_support::operator::{self, Action};
 
 use super::values::{action, cluster_size, duration, seeds, variable};
 

@@ -3,10 +3,10 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use jepsen::operator::Action;
 use jepsen::run::faults::FaultScenario;
 use jepsen::siege::Attack;
 use jepsen::workload::Kind;
+use test_support::operator::Action;
 
 pub fn seeds(text: &str) -> Result<Range<u64>, String> {
     let range = text.split_once("..").and_then(|(from, to)| Some(from.parse::<u64>().ok()?..to.parse::<u64>().ok()?));

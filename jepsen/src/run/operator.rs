@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use serde_json::json;
+use test_support::operator::report::{Kind, Report, Totals};
+use test_support::operator::{self, Options};
 
-use crate::operator::report::{Kind, Report, Totals};
-use crate::operator::{self, Options};
 use crate::report::{RunDir, Verdict};
 
 /// Ends the sequences when the run is dropped, as it is on SIGINT.

@@ -1,4 +1,5 @@
-//! Support for kelson's unit, integration, differential and fuzz tests. Start with [`member`].
+//! Support for kelson's unit, integration, differential and fuzz tests, and for the fault harness.
+//! Start with [`member`].
 //!
 //! This crate does not depend on kelson, so that the unit tests and the fault harness can use it.
 //! The clients that need kelson's types are in `tests/server/helpers`.
@@ -11,12 +12,10 @@ pub mod member;
 pub mod namespaces;
 pub mod operator;
 pub mod port;
+pub mod random;
 pub mod route;
 pub mod scratch;
 pub mod wait;
-
-// `jepsen` compiles the `operator` directory by itself, so the generator is in there.
-pub use operator::random;
 
 /// Prints the reason why a test is skipped.
 pub fn skip(reason: &str) {

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use serde::Serialize;
+use test_support::operator;
 
 use self::cases::{Case, Target};
 pub use self::plans::Plan;
@@ -25,7 +26,6 @@ use super::{chaos, crash, faults, load, repair};
 use crate::chaosfs::Directories;
 use crate::cluster::namespaces;
 use crate::nemesis::schedule;
-use crate::operator;
 use crate::report::{RunDir, Verdict};
 use crate::target::Template;
 

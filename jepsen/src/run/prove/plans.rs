@@ -1,7 +1,8 @@
 //! The fixed plans of `jepsen prove`. Each is just long enough to detect its bugs reliably.
 
+use test_support::operator::Action;
+
 use crate::nemesis::schedule::{FaultTarget, Kind as Nemesis, Step};
-use crate::operator::Action;
 use crate::rng::Rng;
 use crate::run::faults::FaultScenario;
 use crate::run::repair::Scenario;

@@ -11,8 +11,8 @@ use super::client::POLL;
 use super::instance::{DATA, Files, Instance, Process, Wal};
 use super::model::State;
 use super::oracle::Start;
-use super::random::Random;
 use super::report::{Failure, Kind, Report, Result};
+use crate::random::Random;
 
 /// The program that runs the members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

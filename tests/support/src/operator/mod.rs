@@ -18,7 +18,6 @@ mod incident;
 pub(crate) mod instance;
 mod model;
 mod oracle;
-pub mod random;
 pub mod report;
 mod restore;
 mod sequence;

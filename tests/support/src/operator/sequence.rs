@@ -8,8 +8,8 @@ use super::cluster::{Cluster, Program};
 use super::instance::{Instance, Wal};
 use super::model::State;
 use super::oracle::{Expect, Start};
-use super::random::Random;
 use super::report::{Report, Result};
+use crate::random::Random;
 
 /// Frequent snapshots, after which the WAL is purged.
 const SNAPSHOT_FLAGS: [&str; 3] = ["--snapshot-count=6", "--snapshot-log-bytes=1", "--snapshot-catchup-entries=2"];

@@ -15,9 +15,9 @@ use crate::operator::client::POLL;
 use crate::operator::instance::{Port, Process};
 use crate::operator::model::State;
 use crate::operator::oracle::JOINED;
-use crate::operator::random::Random;
 use crate::operator::report::{Failure, Kind, Report, Result};
 use crate::operator::{Action, Options, tree};
+use crate::random::Random;
 
 /// The length of one round of the supervisor.
 const ROUND_POLLS: u32 = 10;

@@ -22,9 +22,9 @@ mod volumes;
 use std::path::Path;
 
 use self::deployment::Deployment;
-use super::random::Random;
 use super::report::{Kind, Report, Result};
 use super::{Action, Options};
+use crate::random::Random;
 
 /// Runs the schedule of one seed in both ways, and compares the results.
 pub fn run(options: &Options, seed: u64, first: Action, dir: &Path) -> Report {
