@@ -27,13 +27,20 @@ async fn wait_for_sighup() {
     }
 }
 
-#[tokio::main(flavor = "current_thread")]
-async fn main() -> ExitCode {
+fn main() -> ExitCode {
     let command = Cli::parse().command;
-    // These two run as children of another run.
+    // These two run as children of another run. A namespace of their own would pin its mounts.
     if !matches!(command, Command::Impostor { .. } | Command::Attack { .. }) {
+        // Only the calling thread moves, so this precedes all other threads. The failure of an
+        // unprivileged harness is reported by each run that needs a mount.
+        jepsen::chaosfs::enter_mount_namespace().ok();
         jepsen::progress::start();
     }
+    run_until_signal(command)
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn run_until_signal(command: Command) -> ExitCode {
     let mut terminate = match tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate()) {
         Ok(terminate) => terminate,
         Err(error) => {

@@ -14,6 +14,7 @@ pub mod faults;
 mod fuse;
 mod held;
 mod model;
+mod namespace;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -31,6 +32,7 @@ pub use faults::Faults;
 use fuse::Fuse;
 use held::{Held, SyncWriters};
 pub use model::{TornPages, describe_model};
+pub use namespace::enter_mount_namespace;
 use parking_lot::Mutex;
 
 use crate::rng::Rng;

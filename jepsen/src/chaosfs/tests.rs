@@ -6,6 +6,15 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 
 use super::*;
 
+/// Gives the test's thread its own mount namespace. Returns false if it cannot mount chaosfs.
+fn prepare_to_mount() -> bool {
+    let can_mount = Path::new("/dev/fuse").exists() && enter_mount_namespace().is_ok();
+    if !can_mount {
+        eprintln!("skipping the mount test: it requires root and /dev/fuse");
+    }
+    can_mount
+}
+
 fn name(text: &str) -> &OsStr {
     OsStr::new(text)
 }
@@ -248,8 +257,7 @@ fn power_cut_is_deterministic() {
 
 #[test]
 fn mount_keeps_only_synced_data() {
-    if !Path::new("/dev/fuse").exists() || !rustix::process::geteuid().is_root() {
-        eprintln!("skipping the mount test: it requires root and /dev/fuse");
+    if !prepare_to_mount() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -313,8 +321,7 @@ fn mount_keeps_only_synced_data() {
 
 #[test]
 fn large_directory_can_be_deleted_while_it_is_listed() {
-    if !Path::new("/dev/fuse").exists() || !rustix::process::geteuid().is_root() {
-        eprintln!("skipping the mount test: it requires root and /dev/fuse");
+    if !prepare_to_mount() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();

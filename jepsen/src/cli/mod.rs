@@ -56,9 +56,6 @@ pub async fn run(command: Command) -> anyhow::Result<Verdict> {
         Command::Suite { suite, target, only, tls, seed, dirs, out, each, overtime, endurance } => {
             let is_fixed = matches!(suite, SuiteName::Smoke | SuiteName::Nightly);
             anyhow::ensure!(is_fixed || overtime.is_none(), "--overtime applies only to the smoke and nightly suites");
-            if matches!(suite, SuiteName::Pressure) {
-                pressure::enter_mount_namespace()?;
-            }
             move_into_namespace()?;
             let template = Template { tls, ..target.template()? };
             let directories = rules(dirs, &template);

@@ -19,7 +19,7 @@ from pathlib import Path
 
 PR_SET_CHILD_SUBREAPER = 36
 POLL_SECONDS = 0.02
-# Time to exit after each signal. On SIGTERM, jepsen unmounts its file systems.
+# Time to exit after each signal. On SIGTERM, jepsen stops its servers and deletes their data.
 GRACE_SECONDS = 10
 STOP_LINE = "verify: stopping the command"
 
@@ -69,12 +69,6 @@ def stop_descendants() -> None:
         reap()
 
 
-def unmount_below(directory: str) -> None:
-    for line in reversed(Path("/proc/self/mounts").read_text().splitlines()):
-        if (mount := line.split()[1]).startswith(f"{directory}/"):
-            subprocess.run(["umount", "--lazy", mount], check=False)
-
-
 def main(command: str) -> int:
     if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) != 0:
         raise OSError(ctypes.get_errno(), "cannot become a subreaper")
@@ -100,7 +94,6 @@ def main(command: str) -> int:
     elif code is None:
         print(f"\n{STOP_LINE}", flush=True)
     stop_descendants()
-    unmount_below(scratch)
     if code and os.listdir(scratch):
         print(f"verify: temporary files are kept in {scratch}")
     else:

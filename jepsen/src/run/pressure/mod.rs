@@ -22,7 +22,6 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use self::fixture::{Fixture, TimedOut};
-pub use self::mounts::enter_mount_namespace;
 use self::plans::{Plan, Step};
 use crate::overload::OverloadMonitor;
 use crate::report::{RunDir, Verdict};
