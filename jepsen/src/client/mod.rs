@@ -22,6 +22,7 @@ pub use self::credentials::Credentials;
 use self::login::AuthChannel;
 pub use self::login::{GUEST, Login, ROOT, permission_change};
 pub use self::watch::{Watcher, create_of, message_of};
+use crate::history::protobuf::{bytes_of, op, revision, text};
 use crate::history::{Action, ActionResponse, InvalidKind, Key, Kv, Outcome, Value};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::kv_client::KvClient;
@@ -421,10 +422,6 @@ fn describe(status: &Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
 
-fn revision(header: Option<pb::ResponseHeader>) -> i64 {
-    header.map_or(0, |header| header.revision)
-}
-
 fn get(key: &str) -> pb::RangeRequest {
     pb::RangeRequest { key: bytes_of(key), ..Default::default() }
 }
@@ -436,10 +433,6 @@ fn put(key: &str, value: Value, lease: i64) -> pb::PutRequest {
 fn delete(key: &str, end: Option<&str>) -> pb::DeleteRangeRequest {
     let range_end = end.map(bytes_of).unwrap_or_default();
     pb::DeleteRangeRequest { key: bytes_of(key), range_end, ..Default::default() }
-}
-
-fn op(request: pb::request_op::Request) -> pb::RequestOp {
-    pb::RequestOp { request: Some(request) }
 }
 
 fn transaction(action: &Action) -> pb::TxnRequest {
@@ -492,14 +485,6 @@ fn kv_from(kv: mvccpb::KeyValue) -> Kv {
 
 fn event_from(event: mvccpb::Event) -> Event {
     Event { deleted: event.r#type() == mvccpb::event::EventType::Delete, kv: kv_from(event.kv.unwrap_or_default()) }
-}
-
-fn text(key: &[u8]) -> Key {
-    String::from_utf8_lossy(key).into_owned()
-}
-
-fn bytes_of(key: &str) -> Bytes {
-    Bytes::copy_from_slice(key.as_bytes())
 }
 
 #[cfg(test)]

@@ -5,12 +5,11 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tonic::Streaming;
 
-use super::call::kv_of;
 use super::{Client, Error, Login, RESPONSE_BYTES_MAX, bytes_of};
-use crate::history::stream::{Event, Message, Watch};
+use crate::history::protobuf::event_of;
+use crate::history::stream::{Message, Watch};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::watch_client::WatchClient;
-use crate::proto::mvccpb;
 
 /// Capacity of a stream's queue of create and progress requests.
 const REQUESTS_MAX: usize = 8;
@@ -125,13 +124,5 @@ pub fn message_of(answer: pb::WatchResponse) -> Message {
         reason: answer.cancel_reason,
         fragment: answer.fragment,
         events: answer.events.into_iter().map(event_of).collect(),
-    }
-}
-
-fn event_of(event: mvccpb::Event) -> Event {
-    Event {
-        deleted: event.r#type() == mvccpb::event::EventType::Delete,
-        kv: event.kv.map(kv_of).unwrap_or_default(),
-        prev: event.prev_kv.map(kv_of),
     }
 }

@@ -9,6 +9,7 @@ pub mod files;
 pub mod mixed;
 pub mod op;
 pub mod pairs;
+pub mod protobuf;
 pub mod stream;
 
 use std::io::{self, Write};
