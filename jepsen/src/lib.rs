@@ -14,7 +14,6 @@ pub mod export;
 pub mod history;
 pub mod locate;
 pub mod log_pipe;
-pub mod model;
 pub mod nemesis;
 pub mod observe;
 pub mod overload;

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 
 use crate::history::files::{History, Plan};
 use crate::history::op::{Failure, Kv, Member, Op, Outcome, Reply, Request, Rights};
+use crate::history::store::Store;
 use crate::history::stream::{Entry, Event, Listing, Message, Stream};
-use crate::model::Store;
 use crate::rng::Rng;
 use crate::workload::reader::{self, From};
 use crate::workload::script::{MILLISECOND, SECOND, Script, Step};
@@ -337,7 +337,7 @@ impl Server {
                 self.trigger_count += 1;
             }
         }
-        let effect = self.store.evaluate(&request, head, head + 1);
+        let effect = self.store.evaluate(&request, head);
         if effect.events.is_empty() {
             return self.read(&request, head, effect.reply);
         }
@@ -351,17 +351,14 @@ impl Server {
         let events = if half { &effect.events[..effect.events.len() / 2] } else { &effect.events[..] };
         self.commit(events);
         if self.triggers(Bug::AppliedTwice) {
-            let again = self.store.evaluate(
-                &Request::put(events[0].kv.key.clone(), events[0].kv.value.clone()),
-                head + 1,
-                head + 2,
-            );
+            let again =
+                self.store.evaluate(&Request::put(events[0].kv.key.clone(), events[0].kv.value.clone()), head + 1);
             self.commit(&again.events);
             self.trigger_count += 1;
         }
         if self.triggers(Bug::Phantom) {
             let event = Event { kv: Kv { value: "999999999".into(), ..events[0].kv.clone() }, ..Event::default() };
-            let again = self.store.evaluate(&Request::put(event.kv.key, event.kv.value), head + 1, head + 2);
+            let again = self.store.evaluate(&Request::put(event.kv.key, event.kv.value), head + 1);
             self.commit(&again.events);
             self.trigger_count += 1;
         }
@@ -373,7 +370,7 @@ impl Server {
     }
 
     fn read(&mut self, request: &Request, head: i64, reply: Reply) -> Reply {
-        let old = self.store.evaluate(request, (head - STALE).max(BASE), head).reply;
+        let old = self.store.evaluate(request, (head - STALE).max(BASE)).reply;
         let differs = old.kvs != reply.kvs || old.replies != reply.replies;
         // The old state must predate a write that was acknowledged before this read was invoked.
         if differs && !request.may_write() && !request.may_be_stale() {
@@ -425,7 +422,7 @@ impl Server {
 fn request_would_fail(store: &Store, txn: &crate::history::op::Txn) -> bool {
     let probe = crate::history::op::Txn { compare: txn.compare.clone(), ..Default::default() };
     let head = store.revision();
-    !store.evaluate(&Request::Txn(probe), head, head + 1).reply.succeeded
+    !store.evaluate(&Request::Txn(probe), head).reply.succeeded
 }
 
 /// Generates the messages that the workload's watchers would have received.
@@ -439,10 +436,8 @@ fn streams(history: &History, options: Options) -> Vec<Stream> {
     for (number, plan) in plans.iter().enumerate() {
         let mut at = rng.between(BASE as u64, (head - 1).max(BASE) as u64) as i64;
         let mut resumes = None;
-        let mut listing = (plan.from == From::List).then(|| Listing {
-            rev: at,
-            kvs: store.range(&plan.watch.key, plan.watch.end.as_deref(), at).into_iter().cloned().collect(),
-        });
+        let mut listing = (plan.from == From::List)
+            .then(|| Listing { rev: at, kvs: store.range(&plan.watch.key, plan.watch.end.as_deref(), at) });
         while at < head {
             let up_to = if plan.drop_after_ms > 0 { (at + rng.between(5, 80) as i64).min(head) } else { head };
             let id = streams.len() as u64 + 1;
@@ -470,7 +465,7 @@ fn fill(stream: &mut Stream, history: &History, store: &Store, (from, to): (i64,
     let mut batch: Vec<Event> = Vec::new();
     for entry in history.entries.iter().filter(|entry| entry.rev > from && entry.rev <= to) {
         for event in entry.events.iter().filter(|event| stream.watch.wants(event)) {
-            let prev = store.get(&event.kv.key, entry.rev - 1).filter(|_| stream.watch.prev_kv).cloned();
+            let prev = store.get(&event.kv.key, entry.rev - 1).filter(|_| stream.watch.prev_kv);
             batch.push(Event { prev, ..event.clone() });
         }
         if !batch.is_empty() && rng.chance(0.6) {

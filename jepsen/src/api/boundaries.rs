@@ -69,7 +69,7 @@ fn aim_range(random: &mut Random, range: &mut pb::RangeRequest, model: &Model) {
 /// Often moves a comparison's operand to the key's actual value or next to it.
 fn aim_compare(random: &mut Random, compare: &mut pb::Compare, model: &Model) {
     use pb::compare::TargetUnion;
-    let kv = model.store.kvs().iter().find(|kv| kv.key >= compare.key);
+    let kv = model.store.kvs().into_iter().find(|kv| kv.key >= compare.key);
     let Some(kv) = kv.filter(|_| random.percent(60)) else { return };
     let offset = random.pick(&OFFSETS);
     match &mut compare.target_union {

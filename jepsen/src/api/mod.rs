@@ -34,6 +34,7 @@ pub use self::checker::{Checker, Failure, HORIZON};
 pub use self::driver::{Driver, HeldWatch, Scenario};
 pub use self::generator::{ALARM_MEMBERS, ROOT_PASSWORD};
 pub use self::message::{Outcome, Record, Request, Response};
+pub(crate) use self::model::Store;
 pub use self::support::{BUILT_IN_KEYS, NO_VERSIONS, is_new_store, is_unsupported};
 pub use self::transport::{Call, Transport, over_channels};
 

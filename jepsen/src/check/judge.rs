@@ -8,8 +8,8 @@ use super::{
 use crate::decoded::Value;
 use crate::history::files::History;
 use crate::history::op::{Op, Request};
+use crate::history::store::Store;
 use crate::history::stream::Log;
-use crate::model::Store;
 use crate::nemesis::FAILURE_PREFIX;
 use crate::workload::Kind;
 

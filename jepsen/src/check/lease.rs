@@ -11,8 +11,8 @@ use super::finding::Finding;
 use super::visible::Visible;
 use crate::history::files::Fault;
 use crate::history::op::{Op, Reply, Request};
+use crate::history::store::Store;
 use crate::history::stream::Log;
-use crate::model::Store;
 
 const SECOND: u64 = 1_000_000_000;
 /// Allowed expiry delay in the absence of faults. etcd checks for expiry every 500 ms and
@@ -65,8 +65,7 @@ impl LeaseLifetime<'_> {
 
 /// Checks every lease in the history.
 pub fn check(ops: &[Op], log: &Log, faults: &[Fault]) -> Finding {
-    let mut store = Store::new(log.base);
-    log.entries.values().for_each(|entry| store.commit(entry.rev, &entry.events));
+    let store = Store::of(log);
     let faults = [faults, &leader_changes(ops)].concat();
     let mut run = Run { finding: Finding::new("lease"), lifetimes: lifetimes(ops), ops, log, store, faults: &faults };
     run.check_expiries();

@@ -4,8 +4,8 @@
 use super::finding::Anomaly;
 use super::{context, revisions};
 use crate::history::op::Op;
+use crate::history::store::Store;
 use crate::history::stream::{Entry, Log};
-use crate::model::Store;
 
 /// Maximum number of operations that wait for their revision, and that are kept as context.
 const OPS_MAX: usize = 5000;

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use super::finding::Finding;
 use crate::history::files::Fault;
 use crate::history::op::{Op, Request, prefix_end};
+use crate::history::store::Store;
 use crate::history::stream::Log;
-use crate::model::Store;
 use crate::workload::lock::ELEMENTS;
 use crate::workload::script::SECOND;
 

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use super::finding::Finding;
 use crate::decoded::first_difference;
 use crate::history::op::Kv;
+use crate::history::store::Store;
 use crate::history::stream::{Log, Stream};
-use crate::model::Store;
 
 /// Checks all streams that follow a list.
 pub fn check(streams: &[Stream], log: &Log) -> Finding {

@@ -20,8 +20,8 @@ use super::watch::max_possible_compaction;
 use crate::client::NO_SPACE;
 use crate::decoded::first_difference;
 use crate::history::op::{Failure, Kv, Op, Outcome, Reply, Request};
+use crate::history::store::Store;
 use crate::history::stream::{Entry, Event, Log, show, without_previous};
-use crate::model::Store;
 
 /// Text common to etcd's errors for compacted and future revisions.
 const REVISION_ERROR: &str = "required revision";
@@ -107,15 +107,15 @@ impl Run<'_> {
             let earlier = entry.events[..index].iter().rev().find(|earlier| earlier.kv.key == kv.key);
             let before = match earlier {
                 Some(earlier) if earlier.deleted => None,
-                Some(earlier) => Some(&earlier.kv),
+                Some(earlier) => Some(earlier.kv.clone()),
                 None => self.store.get(&kv.key, entry.rev - 1),
             };
             let expected = match event.deleted {
                 true => Kv { key: kv.key.clone(), mod_revision: entry.rev, ..Kv::default() },
                 false => Kv {
-                    create_revision: before.map_or(entry.rev, |old| old.create_revision),
+                    create_revision: before.as_ref().map_or(entry.rev, |old| old.create_revision),
                     mod_revision: entry.rev,
-                    version: if has_versions { before.map_or(1, |old| old.version + 1) } else { 0 },
+                    version: if has_versions { before.as_ref().map_or(1, |old| old.version + 1) } else { 0 },
                     ..kv.clone()
                 },
             };
@@ -155,7 +155,7 @@ impl Run<'_> {
             );
         }
         let base = if changes { rev - 1 } else { rev };
-        let effect = self.store.evaluate(&op.request, base, rev);
+        let effect = self.store.evaluate(&op.request, base);
         self.placed.push(placed(op, rev, changes));
         if !same(&effect.reply, reply, &op.request) {
             let name = if changes { "wrong-answer" } else { "wrong-read" };
@@ -288,7 +288,7 @@ impl Run<'_> {
             };
             let mut fitting = Vec::new();
             for &index in candidates.into_iter().flatten() {
-                let effect = self.store.evaluate(&open[index].request, entry.rev - 1, entry.rev);
+                let effect = self.store.evaluate(&open[index].request, entry.rev - 1);
                 let in_time = floor.before(open[index].start) < entry.rev * 2;
                 if in_time && same_changes(&effect.events, &entry.events) && !fitting.contains(&index) {
                     fitting.push(index);

@@ -3,8 +3,8 @@
 
 use super::finding::Finding;
 use crate::history::op::{Op, Request};
+use crate::history::store::Store;
 use crate::history::stream::Log;
-use crate::model::Store;
 use crate::workload::bank::{ACCOUNT_COUNT, ACCOUNTS, COUNTER, INITIAL_BALANCE};
 
 /// The expected sum of all balances.

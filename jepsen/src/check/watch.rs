@@ -13,8 +13,8 @@ use super::finding::Finding;
 use crate::decoded::{Value, first_difference};
 use crate::history::files::Plan;
 use crate::history::op::{Op, Request};
+use crate::history::store::Store;
 use crate::history::stream::{Ended, Entry, Event, Log, Message, Stream, show, without_previous};
-use crate::model::Store;
 
 const SECOND: u64 = 1_000_000_000;
 /// A stream is stalled if it has pending events but delivers nothing for this long. Dead
@@ -216,7 +216,7 @@ impl Run<'_> {
 
     fn previous(&mut self, revision: i64, event: &Event, message: &Message) {
         let before = self.store.get(&event.kv.key, revision - 1);
-        let right = match (&event.prev, before) {
+        let right = match (&event.prev, before.as_ref()) {
             (Some(prev), before) => self.stream.watch.prev_kv && before == Some(prev),
             (None, None) => true,
             // The previous version may have been compacted before the event was sent.

@@ -10,6 +10,7 @@ pub mod mixed;
 pub mod op;
 pub mod pairs;
 pub mod protobuf;
+pub mod store;
 pub mod stream;
 
 use std::io::{self, Write};

@@ -167,23 +167,6 @@ impl Compare {
     pub fn is_equality(&self) -> bool {
         self.relation == Relation::Equal && self.end.is_none()
     }
-
-    /// Evaluates the comparison on `kv`. Pass a zeroed pair for a missing key.
-    pub fn holds_for(&self, kv: &Kv) -> bool {
-        let order = match &self.is {
-            Expected::Version(expected) => kv.version.cmp(expected),
-            Expected::Create(expected) => kv.create_revision.cmp(expected),
-            Expected::Mod(expected) => kv.mod_revision.cmp(expected),
-            Expected::Lease(expected) => kv.lease.cmp(expected),
-            Expected::Value(expected) => kv.value.as_bytes().cmp(expected.as_bytes()),
-        };
-        match self.relation {
-            Relation::Equal => order.is_eq(),
-            Relation::NotEqual => order.is_ne(),
-            Relation::Greater => order.is_gt(),
-            Relation::Less => order.is_lt(),
-        }
-    }
 }
 
 /// One transaction.

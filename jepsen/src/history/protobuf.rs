@@ -176,6 +176,18 @@ pub fn kv_of(kv: mvccpb::KeyValue) -> Kv {
     }
 }
 
+/// Converts a key-value pair to protobuf.
+pub fn key_value_of(kv: &Kv) -> mvccpb::KeyValue {
+    mvccpb::KeyValue {
+        key: bytes_of(&kv.key),
+        value: bytes_of(&kv.value),
+        create_revision: kv.create_revision,
+        mod_revision: kv.mod_revision,
+        version: kv.version,
+        lease: kv.lease,
+    }
+}
+
 /// Converts a watch event from protobuf.
 pub fn event_of(event: mvccpb::Event) -> Event {
     Event {

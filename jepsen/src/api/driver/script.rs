@@ -104,7 +104,7 @@ impl Driver {
     /// Waits only for the expiry. The `lease` workload checks its time.
     pub async fn await_expiry(&mut self, limit: Duration) -> Option<()> {
         let deadline = Instant::now() + limit;
-        while let Some(kv) = self.checker.model().store.kvs().iter().find(|kv| kv.key.starts_with(EXPIRING)) {
+        while let Some(kv) = self.checker.model().store.kvs().into_iter().find(|kv| kv.key.starts_with(EXPIRING)) {
             let read = Request::Range(pb::RangeRequest { key: kv.key.clone(), ..Default::default() });
             self.back_off(deadline).await?;
             self.send(ROOT, read).await;

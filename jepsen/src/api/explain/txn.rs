@@ -107,14 +107,14 @@ fn condition(compare: &pb::Compare) -> String {
 
 fn is_true(compare: &pb::Compare, model: &Model) -> bool {
     let alone = pb::TxnRequest { compare: vec![compare.clone()], ..Default::default() };
-    model.store.begin().txn(&alone, &model.leases, None).is_ok_and(|response| response.succeeded)
+    model.store.begin(&model.leases).txn(&alone, None).is_ok_and(|response| response.succeeded)
 }
 
 /// Shows the first key for which the comparison is false, or else all compared keys.
 fn stored(compare: &pb::Compare, model: &Model) -> String {
     let range =
         pb::RangeRequest { key: compare.key.clone(), range_end: compare.range_end.clone(), ..Default::default() };
-    let mut response = model.store.begin().range(&range, None).unwrap_or_default();
+    let mut response = model.store.begin(&model.leases).range(&range, None).unwrap_or_default();
     let of_key = |key| pb::Compare { key, range_end: Default::default(), ..compare.clone() };
     if let Some(kv) = response.kvs.iter().find(|kv| !is_true(&of_key(kv.key.clone()), model)) {
         response.kvs = vec![kv.clone()];

@@ -56,12 +56,7 @@ impl Model {
 
     fn owner(&self, name: &[u8]) -> Option<&KeyValue> {
         let prefix = [name, b"/"].concat();
-        self.store
-            .kvs()
-            .iter()
-            .map(|kv| &**kv)
-            .filter(|kv| kv.key.starts_with(&prefix))
-            .min_by_key(|kv| kv.create_revision)
+        self.store.kvs().into_iter().filter(|kv| kv.key.starts_with(&prefix)).min_by_key(|kv| kv.create_revision)
     }
 
     fn is_queued(&self, leader: &election::LeaderKey) -> bool {

@@ -1,94 +1,90 @@
-//! The model's key-value store, which keeps a full copy of the key space for every revision.
+//! The model's MVCC store, which keeps every version of every key until it is compacted.
+//!
+//! The `api` checker clones and compares it for each candidate order. The other checkers fill it
+//! with millions of recorded revisions, through `history::store`.
 
-use std::cmp::Ordering;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use pb::response_op::Response;
 
-use super::{Op, Predicted, contains, ensure, errors, pb, watch_key};
-use crate::api::message::header;
+use super::{Predicted, contains, ensure, errors, pb, watch_key};
 use crate::proto::mvccpb::event::EventType;
 use crate::proto::mvccpb::{Event, KeyValue};
 
-type Leases = BTreeMap<i64, i64>;
+/// A revision that changed a key, and the result. `None` is a tombstone.
+type Version = (i64, Option<KeyValue>);
 
-#[derive(Default, PartialEq, Eq)]
-struct Revision {
-    events: Vec<Event>,
-    /// Sorted by key.
-    kvs: Vec<Arc<KeyValue>>,
-}
-
-impl Revision {
-    fn range(&self, start: &[u8], end: &[u8]) -> impl Iterator<Item = &KeyValue> {
-        let from = self.kvs.partition_point(|kv| kv.key < start);
-        self.kvs[from..].iter().map(|kv| &**kv).take_while(move |kv| contains(start, end, &kv.key))
-    }
-}
-
+/// Clones share their data until they are written.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Store {
+    revision: i64,
     /// The compact revision, or -1 before the first compaction.
     pub compacted: i64,
-    /// Every revision that is not compacted. Never empty.
-    history: Arc<Vec<Arc<Revision>>>,
+    /// The versions of each key, oldest first.
+    versions: Arc<BTreeMap<Bytes, Arc<Vec<Version>>>>,
+    /// The events that watches can still receive, by revision.
+    events: Arc<BTreeMap<i64, Arc<[Event]>>>,
 }
 
 impl Default for Store {
     fn default() -> Self {
-        Self { compacted: -1, history: Arc::new(vec![Arc::default()]) }
+        Self::new(1)
     }
 }
 
 impl Store {
+    /// Creates an empty store at `revision`.
+    pub fn new(revision: i64) -> Self {
+        Self { revision, compacted: -1, versions: Arc::default(), events: Arc::default() }
+    }
+
     pub fn oldest(&self) -> i64 {
         self.compacted.max(1)
     }
 
     pub fn revision(&self) -> i64 {
-        self.oldest() + self.history.len() as i64 - 1
-    }
-
-    fn at(&self, revision: i64) -> &Revision {
-        &self.history[(revision - self.oldest()) as usize]
-    }
-
-    fn current(&self) -> &Revision {
-        self.at(self.revision())
+        self.revision
     }
 
     /// Returns the events of a revision, or none if it is not readable.
     pub fn changes(&self, revision: i64) -> &[Event] {
-        if (self.oldest()..=self.revision()).contains(&revision) { &self.at(revision).events } else { &[] }
+        self.events.get(&revision).map_or(&[], |events| events)
     }
 
-    /// Adds the keys that a new server created by itself, each at its revision.
+    /// Starts over with the keys that a new server created by itself, each at its revision.
     pub fn adopt(&mut self, kvs: &[KeyValue], revision: i64) {
-        let at = |revision: i64| {
-            let kvs =
-                kvs.iter().filter(|kv| kv.mod_revision <= revision).map(|kv| KeyValue { version: 1, ..kv.clone() });
-            let new = kvs.clone().filter(|kv| kv.mod_revision == revision);
-            let events = new.map(|kv| Event { kv: Some(kv), ..Default::default() }).collect();
-            Arc::new(Revision { events, kvs: kvs.map(Arc::new).collect() })
-        };
-        self.history = Arc::new((1..=revision).map(at).collect());
+        *self = Self::default();
+        for revision in 1..=revision {
+            let new = kvs.iter().filter(|kv| kv.mod_revision == revision);
+            let events = new.map(|kv| Event { kv: Some(KeyValue { version: 1, ..kv.clone() }), ..Default::default() });
+            self.commit(revision, events.collect());
+        }
     }
 
-    /// Returns the current key-value pairs.
-    pub fn kvs(&self) -> &[Arc<KeyValue>] {
-        &self.current().kvs
+    /// Returns the key-value pairs of a request's range as of revision `at`, in key order.
+    pub fn range<'a>(&'a self, start: &[u8], end: &[u8], at: i64) -> impl Iterator<Item = &'a KeyValue> {
+        self.versions
+            .range::<[u8], _>((Bound::Included(start), Bound::Unbounded))
+            .take_while(move |(key, _)| contains(start, end, key))
+            .filter_map(move |(_, versions)| visible(versions, at))
+    }
+
+    /// Returns the current key-value pairs in key order.
+    pub fn kvs(&self) -> Vec<&KeyValue> {
+        self.range(b"", b"\0", self.revision).collect()
     }
 
     pub fn get(&self, key: &[u8]) -> Option<&KeyValue> {
-        self.kvs().binary_search_by(|kv| kv.key[..].cmp(key)).ok().map(|at| &*self.kvs()[at])
+        visible(self.versions.get(key)?, self.revision)
     }
 
     /// Returns true if the current revision has two events for one key.
     pub fn changed_a_key_twice(&self) -> bool {
-        let keys = self.current().events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| &kv.key);
-        keys.collect::<std::collections::BTreeSet<_>>().len() < self.current().events.len()
+        let events = self.changes(self.revision);
+        let keys = events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| &kv.key);
+        keys.collect::<BTreeSet<_>>().len() < events.len()
     }
 
     /// Returns the keys of a lease in ascending order.
@@ -104,27 +100,40 @@ impl Store {
         Ok(revision)
     }
 
+    /// Discards all that is no longer readable, so that stores which differed only there become equal.
     pub fn compact(&mut self, revision: i64) -> Predicted<()> {
         ensure(revision > self.compacted.max(0), errors::COMPACTED)?;
         self.resolve(revision)?;
-        self.history = Arc::new(self.history[(revision - self.oldest()) as usize..].to_vec());
+        Arc::make_mut(&mut self.versions).retain(|_, versions| {
+            let discarded = count_until(versions, revision) - usize::from(visible(versions, revision).is_some());
+            if discarded > 0 {
+                *versions = Arc::new(versions[discarded..].to_vec());
+            }
+            !versions.is_empty()
+        });
+        Arc::make_mut(&mut self.events).retain(|at, _| *at >= revision);
         self.compacted = revision;
         Ok(())
     }
 
-    pub fn begin(&self) -> Txn<'_> {
-        Txn { store: self, next: Revision { events: Vec::new(), kvs: self.kvs().to_vec() } }
+    /// Advances to `revision`, whose changes are `events`.
+    pub(super) fn commit(&mut self, revision: i64, events: Vec<Event>) {
+        let change = |event: &Event| {
+            let kv = event.kv.as_ref().expect("the model's events have a key");
+            (kv.key.clone(), (event.r#type() == EventType::Put).then(|| kv.clone()))
+        };
+        self.add_versions(revision, events.iter().map(change));
+        Arc::make_mut(&mut self.events).insert(revision, events.into());
     }
 
-    /// Runs `body`, and commits its changes as one revision unless it fails.
-    pub fn write<T>(&mut self, body: impl FnOnce(&mut Txn<'_>) -> Predicted<T>) -> Predicted<T> {
-        let mut txn = self.begin();
-        let response = body(&mut txn)?;
-        let next = txn.next;
-        if !next.events.is_empty() {
-            Arc::make_mut(&mut self.history).push(Arc::new(next));
+    /// Advances to `revision`, which gives each key of `changes` a new version or a tombstone.
+    /// Watches do not see these changes.
+    pub fn add_versions(&mut self, revision: i64, changes: impl Iterator<Item = (Bytes, Option<KeyValue>)>) {
+        self.revision = revision;
+        let versions = Arc::make_mut(&mut self.versions);
+        for (key, kv) in changes {
+            Arc::make_mut(versions.entry(key).or_default()).push((revision, kv));
         }
-        Ok(response)
     }
 
     /// Returns what a watch with a positive start revision receives up to revision `last`.
@@ -135,7 +144,7 @@ impl Store {
         }
         let start = watch_key(watch);
         for revision in watch.start_revision.max(1)..=last.min(self.revision()) {
-            for event in &self.at(revision).events {
+            for event in self.changes(revision) {
                 let is_watched = event.kv.as_ref().is_some_and(|kv| contains(&start, &watch.range_end, &kv.key));
                 // A filter has the number of the event type that it removes.
                 if is_watched && !watch.filters.contains(&event.r#type) {
@@ -148,162 +157,43 @@ impl Store {
     }
 }
 
-/// An uncommitted revision. Ranges see its writes, but comparisons and preconditions do not.
-pub struct Txn<'a> {
-    store: &'a Store,
-    next: Revision,
+/// Returns the number of versions up to revision `at`.
+fn count_until(versions: &[Version], at: i64) -> usize {
+    versions.partition_point(|(revision, _)| *revision <= at)
 }
 
-impl Txn<'_> {
-    fn header(&self) -> Option<pb::ResponseHeader> {
-        header(self.store.revision() + i64::from(!self.next.events.is_empty()))
+/// Returns a key as of revision `at`.
+fn visible(versions: &[Version], at: i64) -> Option<&KeyValue> {
+    versions[..count_until(versions, at)].last()?.1.as_ref()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn put(store: &mut Store, key: &'static str, value: &'static str) {
+        let request = pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
+        store.write(&BTreeMap::new(), |txn| txn.put(&request)).unwrap();
     }
 
-    pub fn range(&self, request: &pb::RangeRequest, seen: Option<&pb::RangeResponse>) -> Predicted<pb::RangeResponse> {
-        use pb::range_request::{SortOrder, SortTarget};
-        let state =
-            if request.revision > 0 { self.store.at(self.store.resolve(request.revision)?) } else { &self.next };
-        let mut kvs: Vec<&KeyValue> = state.range(&request.key, &request.range_end).collect();
-        let count = kvs.len() as i64;
-        let limit = if request.limit > 0 { request.limit as usize } else { usize::MAX };
-        let modified = (request.min_mod_revision, request.max_mod_revision);
-        let created = (request.min_create_revision, request.max_create_revision);
-        if request.sort_order() == SortOrder::None && [modified, created] == [(0, 0); 2] {
-            // Without an explicit order, etcd sorts only the keys that it fetches for the limit.
-            kvs.truncate(limit.saturating_add(1));
-        }
-        let is_within = |revision, (min, max): (i64, i64)| revision >= min && (max == 0 || revision <= max);
-        kvs.retain(|kv| {
-            !request.count_only && is_within(kv.mod_revision, modified) && is_within(kv.create_revision, created)
+    /// Otherwise the checker's candidates would never merge.
+    #[test]
+    fn stores_that_differ_only_in_compacted_revisions_are_equal() {
+        let [mut first, mut second] = ["one", "other"].map(|name| {
+            let mut store = Store::default();
+            put(&mut store, name, "deleted");
+            let delete = pb::DeleteRangeRequest { key: name.into(), ..Default::default() };
+            store.write(&BTreeMap::new(), |txn| Ok(txn.delete(&delete))).unwrap();
+            put(&mut store, "overwritten", name);
+            put(&mut store, "overwritten", "kept");
+            put(&mut store, "newest", "kept");
+            store
         });
-        let seen = seen.map_or(&[][..], |seen| &seen.kvs);
-        if request.sort_target() != SortTarget::Key {
-            // Ties may come in any order, so the stable sort below starts from the server's.
-            let positions: BTreeMap<_, _> = seen.iter().map(|kv| &kv.key).zip(0..).collect();
-            kvs.sort_by_cached_key(|kv| positions.get(&kv.key).copied().unwrap_or(usize::MAX));
-        }
-        kvs.sort_by(|a, b| {
-            let order = match request.sort_target() {
-                SortTarget::Key => a.key.cmp(&b.key),
-                SortTarget::Version => a.version.cmp(&b.version),
-                SortTarget::Create => a.create_revision.cmp(&b.create_revision),
-                SortTarget::Mod => a.mod_revision.cmp(&b.mod_revision),
-                SortTarget::Value => a.value.cmp(&b.value),
-            };
-            if request.sort_order() == SortOrder::Descend { order.reverse() } else { order }
-        });
-        let more = kvs.len() > limit;
-        let mut kvs: Vec<KeyValue> = kvs.into_iter().take(limit).cloned().collect();
-        if request.keys_only {
-            // etcd 3.7 also omits the leases.
-            let has_leases = seen.iter().any(|kv| kv.lease != 0);
-            kvs.iter_mut().for_each(|kv| (kv.value, kv.lease) = (Bytes::new(), if has_leases { kv.lease } else { 0 }));
-        }
-        Ok(pb::RangeResponse { header: self.header(), kvs, more, count })
-    }
+        assert!(first != second);
 
-    pub fn put(&mut self, request: &pb::PutRequest, leases: &Leases) -> Predicted<pb::PutResponse> {
-        ensure(request.lease == 0 || leases.contains_key(&request.lease), errors::LEASE_NOT_FOUND)?;
-        let previous = self.next.range(&request.key, &[]).next().cloned();
-        ensure(previous.is_some() || !(request.ignore_value || request.ignore_lease), errors::KEY_NOT_FOUND)?;
-        let revision = self.store.revision() + 1;
-        let old = previous.clone().unwrap_or(KeyValue { create_revision: revision, ..Default::default() });
-        let kv = KeyValue {
-            key: request.key.clone(),
-            value: if request.ignore_value { old.value } else { request.value.clone() },
-            lease: if request.ignore_lease { old.lease } else { request.lease },
-            create_revision: old.create_revision,
-            mod_revision: revision,
-            version: old.version + 1,
-        };
-        match self.next.kvs.binary_search_by(|other| other.key.cmp(&kv.key)) {
-            Ok(at) => self.next.kvs[at] = Arc::new(kv.clone()),
-            Err(at) => self.next.kvs.insert(at, Arc::new(kv.clone())),
-        }
-        self.next.events.push(Event { r#type: EventType::Put.into(), kv: Some(kv), prev_kv: previous.clone() });
-        Ok(pb::PutResponse { header: self.header(), prev_kv: previous.filter(|_| request.prev_kv) })
-    }
-
-    pub fn delete(&mut self, request: &pb::DeleteRangeRequest) -> pb::DeleteRangeResponse {
-        let from = self.next.kvs.partition_point(|kv| kv.key < request.key);
-        let count = self.next.range(&request.key, &request.range_end).count();
-        let removed: Vec<KeyValue> = self.next.kvs.drain(from..from + count).map(Arc::unwrap_or_clone).collect();
-        for old in &removed {
-            let kv = KeyValue { key: old.key.clone(), mod_revision: self.store.revision() + 1, ..Default::default() };
-            self.next.events.push(Event { r#type: EventType::Delete.into(), kv: Some(kv), prev_kv: Some(old.clone()) });
-        }
-        let deleted = removed.len() as i64;
-        pb::DeleteRangeResponse {
-            header: self.header(),
-            deleted,
-            prev_kvs: if request.prev_kv { removed } else { Vec::new() },
-        }
-    }
-
-    pub fn txn(
-        &mut self,
-        request: &pb::TxnRequest,
-        leases: &Leases,
-        seen: Option<&pb::TxnResponse>,
-    ) -> Predicted<pb::TxnResponse> {
-        let succeeded = request.compare.iter().all(|compare| holds(compare, self.store.current()));
-        let branch = if succeeded { &request.success } else { &request.failure };
-        let mut responses = Vec::new();
-        for op in branch.iter().filter_map(|op| op.request.as_ref()) {
-            let seen = seen.and_then(|seen| seen.responses.get(responses.len())).and_then(|op| op.response.as_ref());
-            let response = match op {
-                Op::RequestRange(range) => {
-                    // Unlike in a plain range, a negative revision counts as compacted.
-                    self.store.resolve(range.revision)?;
-                    let seen = if let Some(Response::ResponseRange(seen)) = seen { Some(seen) } else { None };
-                    Response::ResponseRange(self.range(range, seen)?)
-                }
-                Op::RequestPut(put) => Response::ResponsePut(self.put(put, leases)?),
-                Op::RequestDeleteRange(delete) => Response::ResponseDeleteRange(self.delete(delete)),
-                Op::RequestTxn(nested) => {
-                    let seen = if let Some(Response::ResponseTxn(seen)) = seen { Some(seen) } else { None };
-                    Response::ResponseTxn(self.txn(nested, leases, seen)?)
-                }
-            };
-            responses.push(pb::ResponseOp { response: Some(response) });
-        }
-        Ok(pb::TxnResponse { header: header(0), succeeded, responses })
-    }
-}
-
-fn holds(compare: &pb::Compare, state: &Revision) -> bool {
-    let mut kvs = state.range(&compare.key, &compare.range_end).peekable();
-    if kvs.peek().is_none() {
-        return compare.target() != pb::compare::CompareTarget::Value && holds_for(compare, &KeyValue::default());
-    }
-    kvs.all(|kv| holds_for(compare, kv))
-}
-
-fn holds_for(compare: &pb::Compare, kv: &KeyValue) -> bool {
-    use pb::compare::{CompareResult, CompareTarget, TargetUnion};
-    // An operand for another target counts as zero.
-    let mut operand = KeyValue::default();
-    match compare.target_union.clone() {
-        Some(TargetUnion::Version(version)) => operand.version = version,
-        Some(TargetUnion::CreateRevision(revision)) => operand.create_revision = revision,
-        Some(TargetUnion::ModRevision(revision)) => operand.mod_revision = revision,
-        Some(TargetUnion::Value(value)) => operand.value = value,
-        Some(TargetUnion::Lease(lease)) => operand.lease = lease,
-        None => {}
-    }
-    let order = match CompareTarget::try_from(compare.target) {
-        Ok(CompareTarget::Version) => kv.version.cmp(&operand.version),
-        Ok(CompareTarget::Create) => kv.create_revision.cmp(&operand.create_revision),
-        Ok(CompareTarget::Mod) => kv.mod_revision.cmp(&operand.mod_revision),
-        Ok(CompareTarget::Value) => kv.value.cmp(&operand.value),
-        Ok(CompareTarget::Lease) => kv.lease.cmp(&operand.lease),
-        Err(_) => Ordering::Equal,
-    };
-    match CompareResult::try_from(compare.result) {
-        Ok(CompareResult::Equal) => order.is_eq(),
-        Ok(CompareResult::NotEqual) => order.is_ne(),
-        Ok(CompareResult::Greater) => order.is_gt(),
-        Ok(CompareResult::Less) => order.is_lt(),
-        Err(_) => true,
+        first.compact(first.revision()).unwrap();
+        second.compact(second.revision()).unwrap();
+        assert!(first == second);
+        assert_eq!(first.kvs().len(), 2);
     }
 }

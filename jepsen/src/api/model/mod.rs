@@ -1,10 +1,13 @@
-//! A sequential model of etcd's API for the checker. It follows etcd 3.7's `etcdserver/apply`
-//! package and shares no code with kelson. Clones share their data, so trying a request is cheap.
+//! The harness's sequential model of etcd's API. It follows etcd 3.7's `etcdserver/apply` package
+//! and shares no code with kelson. Clones share their data, so trying a request is cheap.
+//!
+//! The `api` checker uses the whole [`Model`]. The other checkers use only its [`Store`].
 
 mod access;
 mod auth;
 mod concurrency;
 mod kv;
+mod txn;
 mod validate;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +18,7 @@ use pb::alarm_request::AlarmAction;
 use pb::request_op::Request as Op;
 
 pub use self::concurrency::waiter_key;
+pub use self::kv::Store;
 pub use self::validate::{REQUEST_BYTES_MAX, TXN_OPS_MAX};
 use super::errors;
 use super::message::{Request, Response, leaves};
@@ -49,7 +53,7 @@ pub struct Model {
     /// The IDs that the newest watch stream has used. The driver reuses none after canceling it.
     watch_ids: BTreeSet<i64>,
     pub auth: Arc<auth::Auth>,
-    pub store: kv::Store,
+    pub store: Store,
 }
 
 impl Model {
@@ -96,12 +100,13 @@ impl Model {
             };
         }
         let store = &mut self.store;
+        let leases = &self.leases;
         Ok(match request {
-            Request::Range(range) => Response::Range(store.begin().range(range, seen!(Range))?),
-            Request::RangeStream(range) => Response::RangeStream(store.begin().range(range, seen!(RangeStream))?),
-            Request::Put(put) => Response::Put(store.write(|txn| txn.put(put, &self.leases))?),
-            Request::DeleteRange(delete) => Response::DeleteRange(store.write(|txn| Ok(txn.delete(delete)))?),
-            Request::Txn(request) => Response::Txn(store.write(|txn| txn.txn(request, &self.leases, seen!(Txn)))?),
+            Request::Range(range) => Response::Range(store.begin(leases).range(range, seen!(Range))?),
+            Request::RangeStream(range) => Response::RangeStream(store.begin(leases).range(range, seen!(RangeStream))?),
+            Request::Put(put) => Response::Put(store.write(leases, |txn| txn.put(put))?),
+            Request::DeleteRange(delete) => Response::DeleteRange(store.write(leases, |txn| Ok(txn.delete(delete)))?),
+            Request::Txn(request) => Response::Txn(store.write(leases, |txn| txn.txn(request, seen!(Txn)))?),
             Request::Compact(compact) => {
                 store.compact(compact.revision)?;
                 Response::Compact(Default::default())
@@ -110,7 +115,7 @@ impl Model {
             Request::LeaseRevoke(revoke) => {
                 self.leases.remove(&revoke.id).ok_or(errors::LEASE_NOT_FOUND)?;
                 let keys = store.attached(revoke.id);
-                store.write(|txn| {
+                store.write(&self.leases, |txn| {
                     for key in keys {
                         txn.delete(&pb::DeleteRangeRequest { key, ..Default::default() });
                     }

@@ -17,7 +17,7 @@ pub fn comparisons(model: &Model) -> Vec<Request> {
     use CompareResult::{Equal, Greater, Less, NotEqual};
     use CompareTarget::{Create, Lease, Mod, Value, Version};
     let zero = KeyValue::default();
-    let kvs = model.store.kvs().iter().map(|kv| &**kv).filter(|kv| kv.key.starts_with(b"t/")).chain([&zero]);
+    let kvs = model.store.kvs().into_iter().filter(|kv| kv.key.starts_with(b"t/")).chain([&zero]);
     let mut flat = Vec::new();
     let mut nested = Vec::new();
     for target in [Version, Create, Mod, Value, Lease] {

@@ -5,8 +5,8 @@ use super::{all_keys, check_timeline, position};
 use crate::check::finding::Finding;
 use crate::history::files::{Fault, History};
 use crate::history::op::{Failure, Op, Outcome, Reply, Request};
+use crate::history::store::Store;
 use crate::history::stream::{Log, Stream};
-use crate::model::Store;
 
 /// Checks both timelines, and adds the anomalies of the failover itself to `migration`.
 pub fn check(migration: &mut Finding, history: &History, window: &Fault) -> Vec<Finding> {
@@ -26,7 +26,7 @@ pub fn check(migration: &mut Finding, history: &History, window: &Fault) -> Vec<
 
     let store = Store::of(&log);
     let reported = window.effect as i64;
-    let is_copy = |at: &i64| store.range(&range.key, range.end.as_deref(), *at).into_iter().eq(&state.kvs);
+    let is_copy = |at: &i64| store.range(&range.key, range.end.as_deref(), *at) == state.kvs;
     let Some(copied) = (reported..=log.head()).find(is_copy) else {
         let text = format!("the standby matches no state of the source from its reported revision {reported} on");
         migration.add_anomaly("not-a-prefix", text, [read.id]);
