@@ -12,6 +12,7 @@ mod padding;
 pub mod proxy;
 mod sockets;
 pub mod traffic;
+mod volume;
 
 use std::io;
 use std::net::SocketAddr;
@@ -34,6 +35,7 @@ use crate::tls::{self, Credentials, Files};
 pub use layout::Network;
 pub use membership::{Goal, Membership};
 pub use traffic::{Dropped, LinkEnd, Traffic};
+pub use volume::Volume;
 
 /// Interval between availability probes.
 const POLL: Duration = Duration::from_millis(100);
@@ -81,10 +83,9 @@ fn clock_name(member: u32) -> String {
 
 /// One member's process and disk.
 struct Machine {
-    // Drop order matters: first the process, then its mount, then the mount point.
+    // Drop order matters: first the process, then its disk.
     server: Option<Server>,
-    fs: Option<ChaosFs>,
-    dir: tempfile::TempDir,
+    volume: Volume,
     /// True if the member joins an existing cluster when it starts.
     joins: bool,
     /// The members in its `--initial-cluster`, if they are not the initial ones.
@@ -127,20 +128,13 @@ impl Cluster {
         }
         let mut hosts = Vec::new();
         for _ in 0..machines {
-            let dir = tempfile::Builder::new().prefix("jepsen-").tempdir()?;
-            let fs = match options.disks {
-                Some(directories) => Some(ChaosFs::mount(dir.path(), directories).context(chaosfs::MOUNTING)?),
-                None => None,
-            };
-            if let Some(fs) = &fs {
+            let volume = Volume::new(options.disks)?;
+            if let Some(fs) = &volume.fs {
                 fs.faults(|faults| faults.small_sectors = options.template.torn_pages() == chaosfs::TornPages::Sectors);
             }
-            std::fs::create_dir(dir.path().join("data"))?;
-            std::fs::File::open(dir.path())?.sync_all()?;
             hosts.push(Mutex::new(Machine {
                 server: None,
-                fs,
-                dir,
+                volume,
                 joins: false,
                 initial_members: None,
                 may_exit: false,
@@ -279,7 +273,7 @@ impl Cluster {
 
     /// Returns the directory that contains a member's data directory, `data`.
     pub fn volume(&self, member: u32) -> PathBuf {
-        self.machine(member).lock().dir.path().to_owned()
+        self.machine(member).lock().volume.path().to_owned()
     }
 
     /// Returns the path of a member's libfaketime offset file.
@@ -290,7 +284,7 @@ impl Cluster {
     /// Returns the flags with which a tool creates a member's data directory.
     pub fn directory_flags(&self, member: u32) -> Vec<String> {
         let machine = self.machine(member).lock();
-        self.launch(member, &machine).directory_flags(&machine.dir.path().join("data"))
+        self.launch(member, &machine).directory_flags(&machine.volume.data_dir())
     }
 
     /// Returns the value of a member's `--initial-cluster`.
@@ -349,7 +343,7 @@ impl Cluster {
     pub fn start(&self, member: u32) -> io::Result<()> {
         let mut machine = self.machine(member).lock();
         if machine.server.is_none() {
-            let data = machine.dir.path().join("data");
+            let data = machine.volume.data_dir();
             if self.clocks && !self.clock_file(member).exists() {
                 std::fs::write(self.clock_file(member), "+0\n")?;
             }
@@ -406,11 +400,7 @@ impl Cluster {
     pub fn kill(&self, member: u32) -> io::Result<Option<u32>> {
         let machine = &mut *self.machine(member).lock();
         let Some(mut server) = machine.server.take() else { return Ok(None) };
-        server.kill(|| {
-            if let Some(fs) = &machine.fs {
-                fs.drop_held_syncs();
-            }
-        })?;
+        machine.volume.kill(&mut server)?;
         Ok(Some(server.pid()))
     }
 
@@ -442,7 +432,7 @@ impl Cluster {
     /// Kills a member with SIGKILL, then cuts the power to its disk.
     pub fn power_cut(&self, member: u32, keep: f64, seed: u64) -> io::Result<Cut> {
         self.kill(member)?;
-        match &mut self.machine(member).lock().fs {
+        match &mut self.machine(member).lock().volume.fs {
             Some(fs) => fs.power_cut(keep, seed),
             None => Err(io::Error::other("cannot cut power: the member is not on chaosfs")),
         }
@@ -450,7 +440,7 @@ impl Cluster {
 
     /// Calls `act` on a member's chaosfs, if it has one, to read counters or set faults.
     pub fn disk<T>(&self, member: u32, act: impl FnOnce(&ChaosFs) -> T) -> Option<T> {
-        self.machine(member).lock().fs.as_ref().map(act)
+        self.machine(member).lock().volume.fs.as_ref().map(act)
     }
 
     /// Blocks or unblocks a member's log. Returns false if it has no running process with a pipe.
@@ -502,10 +492,8 @@ impl Cluster {
     pub fn erase(&self, member: u32) -> io::Result<()> {
         self.kill(member)?;
         let machine = self.machine(member).lock();
-        let data = machine.dir.path().join("data");
-        std::fs::remove_dir_all(&data)?;
-        std::fs::create_dir(&data)?;
-        std::fs::File::open(machine.dir.path())?.sync_all()
+        std::fs::remove_dir_all(machine.volume.data_dir())?;
+        machine.volume.create_data_dir()
     }
 
     /// Kills a member and exchanges its data directory for a second one, which is empty at first.
@@ -513,7 +501,7 @@ impl Cluster {
     pub fn swap_disk(&self, member: u32) -> io::Result<PathBuf> {
         self.kill(member)?;
         let machine = self.machine(member).lock();
-        let [data, second, moving] = ["data", "second", "moving"].map(|name| machine.dir.path().join(name));
+        let [data, second, moving] = ["data", "second", "moving"].map(|name| machine.volume.path().join(name));
         std::fs::create_dir_all(&second)?;
         std::fs::rename(&data, &moving)?;
         std::fs::rename(&second, &data)?;

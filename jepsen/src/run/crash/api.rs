@@ -3,11 +3,11 @@
 
 use std::time::{Duration, Instant};
 
-use super::{Medium, REQUEST_DEADLINE, Run, millis};
+use super::{REQUEST_DEADLINE, Run, millis};
 use crate::api::{Checker, Driver, Failure, Outcome, Response, Scenario, over_channels};
 use crate::check::{Kind, Violation, context};
 use crate::client::Client;
-use crate::cluster::LOW_BCRYPT_COST;
+use crate::cluster::{LOW_BCRYPT_COST, Volume};
 use crate::history::api::operations;
 use crate::history::files::{Fault, History};
 use crate::plan::PlannedCut;
@@ -21,7 +21,7 @@ const LARGE_ROUNDS: usize = 3;
 
 impl Run {
     pub(super) async fn api_rounds(&mut self, cuts: &[PlannedCut]) -> anyhow::Result<()> {
-        let mut medium = self.medium()?;
+        let mut volume = self.volume()?;
         let flag = self.options.template.first_accepted(&[LOW_BCRYPT_COST]);
         self.options.template.arguments.extend(flag);
         let transport = over_channels(vec![Client::channel(&self.options.template.url(), None, REQUEST_DEADLINE)?]);
@@ -32,14 +32,14 @@ impl Run {
         let (clock, mut faults) = (Instant::now(), Vec::new());
         for round in 0..=cuts.len() {
             let started = Instant::now();
-            let mut server = self.options.template.start(&medium.data_dir(), &self.dir.join("server.log"))?;
+            let mut server = self.options.template.start(&volume.data_dir(), &self.dir.join("server.log"))?;
             let (limit, grows) =
                 (self.options.start_limit, round >= LARGE_ROUNDS && round + LARGE_ROUNDS == cuts.len());
             let is_served = driver.verify(0, limit).await && (!grows || driver.play(Scenario::Grow, limit).await);
             if !is_served && driver.checker.failure.is_none() {
                 let silent = NotReady::Silent(self.options.start_limit, "the read-back did not complete".into());
                 let error = server.ended()?.map_or(silent, NotReady::Ended);
-                return self.not_ready(&medium, &server, &error);
+                return self.not_ready(&volume, &server, &error);
             }
             if round > 0 {
                 let (number, planned, checked) =
@@ -51,11 +51,11 @@ impl Run {
             }
             let Some(cut) = cuts.get(round).filter(|_| driver.checker.failure.is_none()) else { break };
             self.show_progress();
-            self.api_load(&mut driver, &mut server, &medium, cut).await?;
+            self.api_load(&mut driver, &mut server, &volume, cut).await?;
             if driver.checker.failure.is_some() || !self.violations.is_empty() {
                 break;
             }
-            self.crash(&mut medium, server, self.reports.len(), cut, &[]).await?;
+            self.crash(&mut volume, server, self.reports.len(), cut, &[]).await?;
             let end = clock.elapsed().as_nanos() as u64;
             let evidence = format!("crash {}, followed by a restart", self.reports.len());
             faults.push(Fault {
@@ -95,7 +95,7 @@ impl Run {
             self.dir.write_lines("api.jsonl", &history.api)?;
         }
         self.api_steps = history.api;
-        if self.violations.is_empty() { Ok(()) } else { self.keep_evidence(&medium) }
+        if self.violations.is_empty() { Ok(()) } else { self.keep_evidence(&volume) }
     }
 
     /// Runs the driver, and kills the server while a request is in flight.
@@ -103,7 +103,7 @@ impl Run {
         &mut self,
         driver: &mut Driver,
         server: &mut Server,
-        medium: &Medium,
+        volume: &Volume,
         cut: &PlannedCut,
     ) -> anyhow::Result<()> {
         let until = Instant::now() + Duration::from_millis(cut.load_ms + cut.hold_ms);
@@ -112,7 +112,7 @@ impl Run {
                 driver.session(self.options.rate).await;
             }
         };
-        if let Some(status) = tokio::join!(load, super::kill_after_load(server, medium.power(), cut)).1? {
+        if let Some(status) = tokio::join!(load, super::kill_after_load(server, volume.fs.as_ref(), cut)).1? {
             let text = format!("the server exited unexpectedly under load ({status}): {}", server.log_tail());
             self.violations.push(Violation::new(Kind::Died, text));
         }

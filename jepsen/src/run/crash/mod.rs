@@ -22,6 +22,7 @@ use crate::chaosfs::{self, ChaosFs, Cut, Directories, TornPages};
 use crate::check::durability::{Ledger, Totals};
 use crate::check::{Kind, Violation, context};
 use crate::client::{Client, Error};
+use crate::cluster::Volume;
 use crate::history::Operation;
 use crate::history::op::Op;
 use crate::observe::observe;
@@ -78,68 +79,23 @@ impl Options {
     }
 }
 
-/// The file system that holds the server's data.
-enum Medium {
-    /// The mount and its mount point, which must be dropped in that order.
-    Power(ChaosFs, #[expect(dead_code, reason = "held only to be dropped")] tempfile::TempDir),
-    Real(tempfile::TempDir),
+/// Kills the server and, on chaosfs, simulates a power cut.
+fn cut_off(volume: &mut Volume, server: &mut Server, cut: &PlannedCut, seed: u64) -> anyhow::Result<Cut> {
+    volume.kill(server)?;
+    match &mut volume.fs {
+        Some(fs) => Ok(fs.power_cut(cut.keep, seed)?),
+        None => Ok(Cut::default()),
+    }
 }
 
-impl Medium {
-    fn new(power: Option<Directories>) -> anyhow::Result<Self> {
-        let dir = tempfile::Builder::new().prefix("jepsen-").tempdir()?;
-        let medium = match power {
-            Some(directories) => Self::Power(ChaosFs::mount(dir.path(), directories).context(chaosfs::MOUNTING)?, dir),
-            None => Self::Real(dir),
-        };
-        // Create the data directory durably before the first start. That is the operator's job, not
-        // the server's.
-        std::fs::create_dir(medium.data_dir())?;
-        std::fs::File::open(medium.root())?.sync_all()?;
-        Ok(medium)
+/// Copies a volume's files to a real directory.
+fn export(volume: &Volume, to: &Path) -> anyhow::Result<()> {
+    if let Some(fs) = &volume.fs {
+        return Ok(fs.export(to)?);
     }
-
-    fn root(&self) -> &Path {
-        match self {
-            Self::Power(fs, _) => fs.path(),
-            Self::Real(dir) => dir.path(),
-        }
-    }
-
-    fn data_dir(&self) -> PathBuf {
-        self.root().join("data")
-    }
-
-    fn power(&self) -> Option<&ChaosFs> {
-        match self {
-            Self::Power(fs, _) => Some(fs),
-            Self::Real(_) => None,
-        }
-    }
-
-    /// Kills the server and, on chaosfs, simulates a power cut.
-    fn crash(&mut self, server: &mut Server, cut: &PlannedCut, seed: u64) -> anyhow::Result<Cut> {
-        server.kill(|| {
-            if let Some(fs) = self.power() {
-                fs.drop_held_syncs();
-            }
-        })?;
-        match self {
-            Self::Power(fs, _) => Ok(fs.power_cut(cut.keep, seed)?),
-            Self::Real(_) => Ok(Cut::default()),
-        }
-    }
-
-    fn export(&self, to: &Path) -> anyhow::Result<()> {
-        match self {
-            Self::Power(fs, _) => fs.export(to)?,
-            Self::Real(dir) => {
-                let copied = std::process::Command::new("cp").arg("-a").arg(dir.path()).arg(to).status()?;
-                anyhow::ensure!(copied.success(), "copying the data directory: {copied}");
-            }
-        }
-        Ok(())
-    }
+    let copied = std::process::Command::new("cp").arg("-a").arg(volume.path()).arg(to).status()?;
+    anyhow::ensure!(copied.success(), "copying the data directory: {copied}");
+    Ok(())
 }
 
 /// One run in progress.
@@ -222,33 +178,33 @@ impl Run {
         self.gaps.as_ref().map_or(Ok(()), |gaps| gaps.store(&self.dir))
     }
 
-    fn medium(&self) -> anyhow::Result<Medium> {
-        let medium = Medium::new(self.options.power)?;
-        if let Some(fs) = medium.power() {
+    fn volume(&self) -> anyhow::Result<Volume> {
+        let volume = Volume::new(self.options.power)?;
+        if let Some(fs) = &volume.fs {
             fs.faults(|faults| {
                 faults.lying_sync = self.options.lying_sync;
                 faults.small_sectors = self.options.template.torn_pages() == TornPages::Sectors;
             });
         }
-        Ok(medium)
+        Ok(volume)
     }
 
     async fn mix_rounds(&mut self, cuts: &[PlannedCut]) -> anyhow::Result<()> {
-        let mut medium = self.medium()?;
+        let mut volume = self.volume()?;
         for cut in &self.options.plan.creation_cuts.clone() {
-            let lost = self.interrupt_start(&mut medium, cut, cut.seed).await?;
+            let lost = self.interrupt_start(&mut volume, cut, cut.seed).await?;
             add(&mut self.creation, lost);
         }
         let mut epoch: Vec<Operation> = Vec::new();
         for number in 0..=cuts.len() {
             let started = Instant::now();
-            let mut server = self.options.template.start(&medium.data_dir(), &self.dir.join("server.log"))?;
+            let mut server = self.options.template.start(&volume.data_dir(), &self.dir.join("server.log"))?;
             let client = match server.ready(self.options.start_limit).await {
                 Ok(client) => client,
                 Err(error) => {
                     self.ledger.count(&epoch);
                     self.keep_history(number, &epoch)?;
-                    return self.not_ready(&medium, &server, &error);
+                    return self.not_ready(&volume, &server, &error);
                 }
             };
             if number == 0 && !self.is_kelson {
@@ -258,23 +214,23 @@ impl Run {
             self.judge(&client, &mut server, &epoch, start_ms).await?;
             self.keep_history(number, &epoch)?;
             if !self.violations.is_empty() {
-                self.keep_evidence(&medium)?;
+                self.keep_evidence(&volume)?;
                 return Ok(());
             }
             let Some(cut) = cuts.get(number) else { break };
             self.show_progress();
             let died;
-            (epoch, died) = self.load(&mut server, medium.power(), cut).await?;
+            (epoch, died) = self.load(&mut server, volume.fs.as_ref(), cut).await?;
             coverage::gaps(&epoch, (number > 0).then(|| self.options.name())).merge_into(&mut self.gaps);
             self.note_rejections(&epoch);
             if let Some(status) = died {
                 let text = format!("the server exited unexpectedly under load ({status}): {}", server.log_tail());
                 self.violations.push(Violation::new(Kind::Died, text));
                 self.keep_history(number + 1, &epoch)?;
-                self.keep_evidence(&medium)?;
+                self.keep_evidence(&volume)?;
                 return Ok(());
             }
-            self.crash(&mut medium, server, number, cut, &epoch).await?;
+            self.crash(&mut volume, server, number, cut, &epoch).await?;
         }
         Ok(())
     }
@@ -283,14 +239,14 @@ impl Run {
         crate::progress::set(format!("crash {} of {}", self.reports.len() + 1, self.options.plan.cuts.len()));
     }
 
-    fn not_ready(&mut self, medium: &Medium, server: &Server, error: &NotReady) -> anyhow::Result<()> {
+    fn not_ready(&mut self, volume: &Volume, server: &Server, error: &NotReady) -> anyhow::Result<()> {
         let log = server.log_tail();
         if log.to_lowercase().contains("address already in use") {
             anyhow::bail!("port {} is in use by another process", self.options.template.port);
         }
         let text = ServerFailed::from_log(format!("{error}; server log: {log}"), &log).downcast::<ServerFailed>()?.0;
         self.violations.push(Violation::new(Kind::Unbootable, text));
-        self.keep_evidence(medium)
+        self.keep_evidence(volume)
     }
 
     /// Reads the full state of the quiescent server and checks the epoch before the crash.
@@ -378,7 +334,7 @@ impl Run {
     /// plan says so.
     async fn crash(
         &mut self,
-        medium: &mut Medium,
+        volume: &mut Volume,
         mut server: Server,
         number: usize,
         cut: &PlannedCut,
@@ -393,20 +349,20 @@ impl Run {
             unknown: epoch.iter().filter(|operation| operation.is_unknown()).count() as u64,
             ..CutReport::default()
         };
-        add(&mut report, medium.crash(&mut server, cut, cut.seed)?);
+        add(&mut report, cut_off(volume, &mut server, cut, cut.seed)?);
         drop(server);
         if cut.interrupt_start_ms.is_some() {
-            add(&mut report, self.interrupt_start(medium, cut, Rng::new(cut.seed).bits()).await?);
+            add(&mut report, self.interrupt_start(volume, cut, Rng::new(cut.seed).bits()).await?);
         }
         self.reports.push(report);
         Ok(())
     }
 
     /// Starts the server and crashes it during startup.
-    async fn interrupt_start(&self, medium: &mut Medium, cut: &PlannedCut, seed: u64) -> anyhow::Result<Cut> {
-        let mut server = self.options.template.start(&medium.data_dir(), &self.dir.join("server.log"))?;
+    async fn interrupt_start(&self, volume: &mut Volume, cut: &PlannedCut, seed: u64) -> anyhow::Result<Cut> {
+        let mut server = self.options.template.start(&volume.data_dir(), &self.dir.join("server.log"))?;
         tokio::time::sleep(Duration::from_millis(cut.interrupt_start_ms.unwrap_or(0))).await;
-        medium.crash(&mut server, cut, seed)
+        cut_off(volume, &mut server, cut, seed)
     }
 
     fn keep_history(&self, epoch: usize, operations: &[Operation]) -> anyhow::Result<()> {
@@ -418,9 +374,9 @@ impl Run {
         Ok(())
     }
 
-    fn keep_evidence(&self, medium: &Medium) -> anyhow::Result<()> {
+    fn keep_evidence(&self, volume: &Volume) -> anyhow::Result<()> {
         self.dir.write_json("violations.json", &self.violations)?;
-        medium.export(&self.dir.join("disk"))
+        export(volume, &self.dir.join("disk"))
     }
 
     fn summary(&self, failure: Option<String>) -> Summary {

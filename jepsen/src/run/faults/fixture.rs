@@ -11,6 +11,7 @@ use crate::api::BUILT_IN_KEYS;
 use crate::chaosfs::{ChaosFs, Directories};
 use crate::check::durability::Ledger;
 use crate::client::Client;
+use crate::cluster::Volume;
 use crate::history::{Action, Operation, Value};
 use crate::observe::observe;
 use crate::target::{Launch, NotReady, Server, Template};
@@ -26,10 +27,9 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The fixture of one scenario: its files, its history and its server.
 pub struct Fixture {
-    // Field order is drop order: the server, then the mount, then the mount point.
+    // Field order is drop order: the server, then its disk.
     pub server: Option<Server>,
-    pub fs: Option<ChaosFs>,
-    dir: tempfile::TempDir,
+    volume: Volume,
     template: Template,
     log: PathBuf,
     pub operations: Vec<Operation>,
@@ -40,20 +40,17 @@ impl Fixture {
     /// Creates a fixture on chaosfs with journalled directories if `chaos` is set, otherwise on a
     /// real file system.
     pub fn new(template: &Template, log: PathBuf, chaos: bool) -> anyhow::Result<Self> {
-        let dir = tempfile::Builder::new().prefix("jepsen-").tempdir()?;
-        let fs = if chaos { Some(ChaosFs::mount(dir.path(), Directories::Journal)?) } else { None };
-        std::fs::create_dir(dir.path().join("data"))?;
-        std::fs::File::open(dir.path())?.sync_all()?;
+        let volume = Volume::new(chaos.then_some(Directories::Journal))?;
         let (template, started) = (template.clone(), Instant::now());
-        Ok(Self { server: None, fs, dir, template, log, operations: Vec::new(), started })
+        Ok(Self { server: None, volume, template, log, operations: Vec::new(), started })
     }
 
     pub fn fs(&self) -> anyhow::Result<&ChaosFs> {
-        self.fs.as_ref().context("this scenario does not run on chaosfs")
+        self.volume.fs.as_ref().context("this scenario does not run on chaosfs")
     }
 
     pub fn data_dir(&self) -> PathBuf {
-        self.dir.path().join("data")
+        self.volume.data_dir()
     }
 
     /// Starts the server. The inner error means that it did not become ready.
@@ -106,13 +103,8 @@ impl Fixture {
 
     /// Kills the server with SIGKILL.
     pub fn kill(&mut self) -> anyhow::Result<()> {
-        let fs = self.fs.as_ref();
         if let Some(server) = &mut self.server {
-            server.kill(|| {
-                if let Some(fs) = fs {
-                    fs.drop_held_syncs();
-                }
-            })?;
+            self.volume.kill(server)?;
         }
         Ok(())
     }
@@ -120,7 +112,7 @@ impl Fixture {
     /// Kills the server and discards every unsynced page.
     pub fn power_cut(&mut self) -> anyhow::Result<()> {
         self.kill()?;
-        if let Some(fs) = &mut self.fs {
+        if let Some(fs) = &mut self.volume.fs {
             fs.power_cut(0.0, 1)?;
         }
         Ok(())
