@@ -71,6 +71,23 @@ pub struct Options {
     pub dir: RunDir,
 }
 
+impl Options {
+    /// Returns the options for real directories, without the preparation for any fault.
+    pub fn new(template: Template, members: u32, dir: RunDir) -> Self {
+        Self {
+            template,
+            members,
+            disks: None,
+            clocks: false,
+            has_host_names: false,
+            pipes_logs: false,
+            has_low_limits: false,
+            has_users: false,
+            dir,
+        }
+    }
+}
+
 /// Returns the name of a member's log file in the run directory.
 pub fn log_name(member: u32) -> String {
     format!("member-{member}.log")

@@ -70,17 +70,7 @@ impl Fixture {
         flags.extend(plan.flags.iter().map(|flag| (*flag).to_owned()));
         let mut template = options.template.clone();
         template.arguments.splice(..0, flags);
-        let cluster = Arc::new(Cluster::new(cluster::Options {
-            template,
-            members: plan.members,
-            disks: None,
-            clocks: false,
-            has_host_names: false,
-            pipes_logs: false,
-            has_low_limits: false,
-            has_users: false,
-            dir: dir.clone(),
-        })?);
+        let cluster = Arc::new(Cluster::new(cluster::Options::new(template, plan.members, dir.clone()))?);
         let mut problems = Vec::new();
         let mount = |member| Mount::small_disk(&cluster.volume(member), plan.disk_bytes);
         let disks = (0..plan.members).map(mount).collect::<Result<_, _>>().unwrap_or_else(|error| {

@@ -54,17 +54,7 @@ impl Fixture {
     /// Creates the disks and the network, without starting a member.
     pub fn new(plan: &'static Plan, template: &Template, seed: u64, dir: &RunDir) -> anyhow::Result<Self> {
         dir.remove(COMMANDS_LOG)?;
-        let cluster = Cluster::new(cluster::Options {
-            template: template.clone(),
-            members: plan.members + 1,
-            disks: None,
-            clocks: false,
-            has_host_names: false,
-            pipes_logs: false,
-            has_low_limits: false,
-            has_users: false,
-            dir: dir.clone(),
-        })?;
+        let cluster = Cluster::new(cluster::Options::new(template.clone(), plan.members + 1, dir.clone()))?;
         let windows = Windows::new(Instant::now(), Arc::default());
         let next_key = Arc::default();
         let connect = |member| {

@@ -113,17 +113,9 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
 }
 
 async fn run_scenario(scenario: Scenario, options: &Options, dir: RunDir) -> anyhow::Result<String> {
-    let cluster = Cluster::new(cluster::Options {
-        template: options.template.clone().with_self_heal(options.grace),
-        members: 3,
-        disks: (scenario == Scenario::SlowDisks).then_some(Directories::Strict),
-        clocks: false,
-        has_host_names: false,
-        pipes_logs: false,
-        has_low_limits: false,
-        has_users: false,
-        dir,
-    })?;
+    let template = options.template.clone().with_self_heal(options.grace);
+    let disks = (scenario == Scenario::SlowDisks).then_some(Directories::Strict);
+    let cluster = Cluster::new(cluster::Options { disks, ..cluster::Options::new(template, 3, dir) })?;
     // A failure here says nothing about repairs, so `prove` must not count it as a detection.
     cluster.start_all(START_MAX).await.map_err(|error| anyhow::anyhow!("the cluster did not start: {error:#}"))?;
     let (writer, started) = (Writer::start(&cluster, options.rate)?, Instant::now());
