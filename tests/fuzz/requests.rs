@@ -11,10 +11,10 @@ use kelson_base::proto::etcdserverpb as pb;
 use prost::Message;
 use prost_types::FileDescriptorSet;
 use tempfile::TempDir;
+use test_support::codec::Raw;
 use test_support::random::Random;
 use tokio::runtime::{Builder, Runtime};
 use tonic::client::Grpc;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
@@ -245,45 +245,6 @@ async fn call(channel: Channel, path: String, messages: Vec<Vec<u8>>) -> Result<
         heard += 1;
     }
     Ok(heard)
-}
-
-/// A codec that passes message bytes through unchanged.
-#[derive(Clone, Copy)]
-struct Raw;
-
-impl Codec for Raw {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-
-    fn decoder(&mut self) -> Self {
-        Self
-    }
-}
-
-impl Encoder for Raw {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, message: Bytes, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        out.put(message);
-        Ok(())
-    }
-}
-
-impl Decoder for Raw {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        let len = from.remaining();
-        Ok(Some(from.copy_to_bytes(len)))
-    }
 }
 
 #[test]

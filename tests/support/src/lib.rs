@@ -6,6 +6,7 @@
 
 pub mod authority;
 pub mod bucket_server;
+pub mod codec;
 pub mod command;
 pub mod etcd;
 pub mod member;
