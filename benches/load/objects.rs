@@ -4,7 +4,7 @@
 //! IDs, and its own words in place of those that few objects of the sample share. A word that
 //! recurs within an object still recurs. The result is not always valid protobuf.
 //!
-//! `tests/kubernetes/capture.py --sample` writes the sample, and describes its format.
+//! `tests/external/kubernetes/capture.py --sample` writes the sample, and describes its format.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

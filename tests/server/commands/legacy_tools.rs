@@ -1,5 +1,5 @@
 //! Command lines written for the tools and proxies of etcd 3.4 to 3.6.
-//! `tests/flags/record_legacy.py` records their commands and flags.
+//! `tests/fixtures/flags/record_legacy.py` records their commands and flags.
 
 use std::fs;
 use std::io::BufRead;
@@ -39,7 +39,7 @@ fn fail(directory: &Path, line: &str, reason: &str) {
 fn recorded_commands_and_flags_are_accepted() {
     let tools = link_kelson_tools();
     symlink(KELSON, tools.path().join("etcd")).unwrap();
-    let recorded = fs::read_to_string(format!("{TESTS}/flags/legacy-commands.txt")).unwrap();
+    let recorded = fs::read_to_string(format!("{TESTS}/fixtures/flags/legacy-commands.txt")).unwrap();
     assert!(recorded.lines().count() > 50);
     for line in recorded.lines() {
         let command = line.split(" -").next().unwrap().trim_start_matches("etcd ");
@@ -63,7 +63,7 @@ fn snapshot_status_has_the_recorded_columns() {
     let status = |format| {
         succeed(tools.path(), &format!("etcdctl snapshot status '{TESTS}/fixtures/etcd-3.7.3.snapshot' -w {format}"))
     };
-    let recorded = fs::read_to_string(format!("{TESTS}/flags/legacy-status.txt")).unwrap();
+    let recorded = fs::read_to_string(format!("{TESTS}/fixtures/flags/legacy-status.txt")).unwrap();
     assert_eq!(["simple", "json", "fields"].map(status).concat(), recorded);
     fail(tools.path(), "etcdctl snapshot status missing.db", "no such file");
 }

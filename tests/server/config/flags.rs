@@ -54,7 +54,7 @@ fn all_etcd_flags_exist_with_same_defaults() {
         ("downgrade-check-time", "5s"),
         ("snapshot-catchup-entries", "5000"),
     ];
-    for line in include_str!("../../flags/etcd-3.7.3.txt").lines() {
+    for line in include_str!("../../fixtures/flags/etcd-3.7.3.txt").lines() {
         let (name, default) = line.split_once(' ').unwrap_or((line, ""));
         // etcd lets every web page use a member.
         let default = if name == "cors" { "" } else { default };

@@ -1,5 +1,5 @@
-//! Server settings of etcd 3.4 to 3.6. `tests/flags/record_legacy.py` records the flags and file
-//! keys with which those releases started.
+//! Server settings of etcd 3.4 to 3.6. `tests/fixtures/flags/record_legacy.py` records the
+//! flags and file keys with which those releases started.
 
 use std::ffi::OsString;
 use std::fs;
@@ -45,7 +45,7 @@ fn load_forms(name: &str, value: &str) -> Vec<Outcome> {
 
 #[test]
 fn recorded_settings_are_accepted_and_mean_the_same_in_every_form() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/flags/legacy-settings.jsonl");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/flags/legacy-settings.jsonl");
     let cases: Vec<Value> = fs::read_to_string(path).unwrap().lines().map(|line| line.parse().unwrap()).collect();
     assert!(cases.len() > 200);
     let mut differences = Vec::new();

@@ -1,5 +1,5 @@
-//! Tests of `history`, `diff` and `undo` on Kubernetes objects. `tests/kubernetes/undo.py` runs them
-//! under a control plane.
+//! Tests of `history`, `diff` and `undo` on Kubernetes objects.
+//! `tests/external/kubernetes/undo.py` runs them under a control plane.
 
 use std::process::{Command, Stdio};
 

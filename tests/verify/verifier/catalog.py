@@ -11,14 +11,14 @@ IMAGE_TOOLS = (tools.ROOT, tools.NETWORK, tools.NAMESPACES, tools.CC, tools.IMAG
 DIFFERENTIAL = 'KELSON_DIFFERENTIAL=1 KELSON_BIN="$KELSON" cargo test --test differential'
 OPERATOR = 'jepsen operator --binary "$KELSON" --etcd "$PEERS" --keep'
 SIEGE = 'benches/run siege --kelson "$KELSON" --jepsen "$HARNESS/jepsen" --directory "$TMPDIR" --results "$OUT"'
-ROBUSTNESS = 'tests/robustness/run.sh "$KELSON"'
+ROBUSTNESS = 'tests/external/robustness/run.sh "$KELSON"'
 SOAK = 'benches/run soak --kelson "$KELSON" --no-etcd --rounds 1 --directory "$TMPDIR" --results "$OUT"'
 STORAGE = "--storage=small-cache,encrypted,lost-index"
-STORES = "tests/stores/run.sh s3 az"
+STORES = "tests/external/stores/run.sh s3 az"
 DEPLOY = "GUIDES_PYTHON=/usr/bin/python3 deploy/test"
 IMAGE = 'PACKAGES="$TOOLS/image-packages" packages/image/test.sh "$KELSON"'
-KUBEADM = 'PACKAGES="$TOOLS/image-packages" /usr/bin/python3 tests/kubeadm/run.py "$KELSON"'
-UPGRADE_LARGE = 'tests/upgrade_large.py "$(tests/build-release c7d26340)" "$KELSON"'
+KUBEADM = 'PACKAGES="$TOOLS/image-packages" /usr/bin/python3 tests/external/kubeadm/run.py "$KELSON"'
+UPGRADE_LARGE = 'tests/upgrade/upgrade_large.py "$(tests/upgrade/build-release c7d26340)" "$KELSON"'
 QUICK_SCENARIOS = (
     "full-disk one-failed-sync all-syncs-fail one-failed-write read-only torn-tail truncated-segment flipped-bit "
     "rotten-snapshot second-process restore-killed leftovers added-at-once last-term odd-requests empty-hash"
@@ -30,11 +30,11 @@ def jepsen(arguments: str) -> str:
 
 
 def kubernetes(arguments: str) -> str:
-    return f'tests/kubernetes/run.sh {arguments} --keep "$OUT"'
+    return f'tests/external/kubernetes/run.sh {arguments} --keep "$OUT"'
 
 
 def upgrade(commit: str) -> Suite:
-    command = f'tests/upgrade.py "$(tests/build-release {commit})" "$KELSON"'
+    command = f'tests/upgrade/upgrade.py "$(tests/upgrade/build-release {commit})" "$KELSON"'
     return Suite(
         f"upgrade-{commit}", "faults",
         f"A cluster of release {commit} is upgraded one member at a time, and rolled back, under writes.",
@@ -85,33 +85,33 @@ SUITES = (
     ),
     Suite(
         "kubernetes-cluster", "compatibility",
-        f"A [Kubernetes](../../tests/kubernetes/README.md) {tools.KUBERNETES_VERSION} control plane on three members "
-        "survives a killed leader.",
+        f"A [Kubernetes](../../tests/external/kubernetes/README.md) {tools.KUBERNETES_VERSION} control plane "
+        "on three members survives a killed leader.",
         formats.COUNTED_CHECKS, CONTROL_PLANE,
         full=kubernetes("--members 3 --quick"),
         quick=kubernetes("--members 3 --quick --configmaps 1000 --pods 50"),
     ),
     Suite(
         "clients", "compatibility",
-        "etcdctl and the Go, Python, Node, Rust and Java [clients](../../tests/clients/README.md) work unchanged. "
-        "The short form omits Rust.",
+        "etcdctl and the Go, Python, Node, Rust and Java [clients](../../tests/external/clients/README.md) "
+        "work unchanged. The short form omits Rust.",
         formats.COUNTED_CHECKS, (tools.ETCD, tools.GO, tools.VENV, tools.NODE, tools.MAVEN),
-        full="tests/clients/run.sh",
-        quick="tests/clients/run.sh etcdctl go aetcd etcd3 node jetcd",
+        full="tests/external/clients/run.sh",
+        quick="tests/external/clients/run.sh etcdctl go aetcd etcd3 node jetcd",
     ),
     Suite(
         "etcd-e2e", "compatibility",
-        "[etcd's end-to-end tests](../../tests/etcd-e2e/README.md) accept kelson as `etcd`, `etcdctl` and `etcdutl`, "
-        "except for [listed reasons](../../tests/etcd-e2e/expected.txt).",
+        "[etcd's end-to-end tests](../../tests/external/etcd-e2e/README.md) accept kelson as `etcd`, `etcdctl` "
+        "and `etcdutl`, except for [listed reasons](../../tests/external/etcd-e2e/expected.txt).",
         formats.ETCD_TESTS, (tools.NETWORK, tools.NAMESPACES, tools.CURL, tools.ETCD_TESTS),
-        full='tests/etcd-e2e/run.sh --keep "$OUT"',
-        quick='tests/etcd-e2e/run.sh --keep "$OUT" TestCtlV3 TestCurlV3 TestKV TestTxn TestUser TestRole',
+        full='tests/external/etcd-e2e/run.sh --keep "$OUT"',
+        quick='tests/external/etcd-e2e/run.sh --keep "$OUT" TestCtlV3 TestCurlV3 TestKV TestTxn TestUser TestRole',
         timeout_minutes=90,
     ),
     Suite(
         "etcd-robustness", "compatibility",
-        "[etcd's robustness validators](../../tests/robustness/README.md) accept the histories of three members with "
-        "delayed peers.",
+        "[etcd's robustness validators](../../tests/external/robustness/README.md) accept the histories of "
+        "three members with delayed peers.",
         formats.ROBUSTNESS, (tools.NETWORK, tools.NAMESPACES, tools.GO),
         full=f"{ROBUSTNESS} -test.count 3",
         quick=f"{ROBUSTNESS} -test.run /kill",
@@ -291,9 +291,9 @@ SUITES = (
     ),
     Suite(
         "envtest", "compatibility",
-        "controller-runtime's [envtest](../../tests/envtest/README.md) runs a real kube-apiserver on kelson.",
+        "controller-runtime's [envtest](../../tests/external/envtest/README.md) runs a real kube-apiserver on kelson.",
         formats.ENVTEST, (tools.KUBERNETES, tools.ENVTEST),
-        full='KUBEBUILDER_ASSETS="$KUBE_BIN" go -C tests/envtest test -v -count 1 -run /kelson -rounds 3',
+        full='KUBEBUILDER_ASSETS="$KUBE_BIN" go -C tests/external/envtest test -v -count 1 -run /kelson -rounds 3',
     ),
     Suite(
         "leaks", "faults",
@@ -365,7 +365,7 @@ SUITES = (
         "tls-hosts", "deployment",
         "A program outside the checkout embeds a member and uses rustls itself, with ring and with aws-lc-rs.",
         formats.CHECKS, (tools.CARGO, tools.CC),
-        full="tests/tls-host/run.sh",
+        full="tests/host/tls-host/run.sh",
         timeout_minutes=60,
         from_source=True,
     ),
@@ -373,7 +373,7 @@ SUITES = (
         "search-list", "deployment",
         "A static binary resolves the same host names through the DNS search list as etcd's `etcdctl`.",
         formats.CHECKS, (tools.ROOT, tools.NETWORK, tools.NAMESPACES, tools.ETCD, tools.STATIC_BUILD),
-        full='tests/search_list.py "$TARGET_DIR/$(uname -m)-unknown-linux-musl/debug/kelson" "$PEERS/etcdctl"',
+        full='tests/host/search_list.py "$TARGET_DIR/$(uname -m)-unknown-linux-musl/debug/kelson" "$PEERS/etcdctl"',
         from_source=True,
     ),
     Suite(

@@ -87,7 +87,7 @@ KUBERNETES = conda(
 # build.sh keeps cached programs of any version.
 LATEST_KUBERNETES = Tool(
     "Kubernetes 1.37.2",
-    install='"$(tests/kubernetes/build.sh)/kube-apiserver" --version | grep -F v1.37.2',
+    install='"$(tests/external/kubernetes/build.sh)/kube-apiserver" --version | grep -F v1.37.2',
     needs=(GO,),
 )
 
@@ -103,9 +103,11 @@ ETCD = Tool(
         mv "$program.new" "$program"; done""",
     (GO,),
 )
-ETCD_TESTS = Tool("etcd's tests", install='tests/etcd-e2e/build.sh "${E2E_CACHE:-}"', needs=(GO,))
-ENVTEST = Tool("envtest", install='go -C tests/envtest test -c -o "$TMPDIR/test"', needs=(GO,))
-OBJECT_STORES = Tool("moto and Azurite", install="tests/stores/run.sh install_s3 install_az", needs=(VENV, NODE))
+ETCD_TESTS = Tool("etcd's tests", install='tests/external/etcd-e2e/build.sh "${E2E_CACHE:-}"', needs=(GO,))
+ENVTEST = Tool("envtest", install='go -C tests/external/envtest test -c -o "$TMPDIR/test"', needs=(GO,))
+OBJECT_STORES = Tool(
+    "moto and Azurite", install="tests/external/stores/run.sh install_s3 install_az", needs=(VENV, NODE)
+)
 MUTANTS = Tool(
     "kelson with mutants",
     install='cargo build --features mutants --target-dir "$TARGET_DIR/mutants"',
@@ -145,7 +147,7 @@ def cargo_test(target: str) -> Tool:
 
 
 def release(commit: str) -> Tool:
-    return Tool(f"release {commit}", install=f"tests/build-release {commit}", needs=(CARGO, CC))
+    return Tool(f"release {commit}", install=f"tests/upgrade/build-release {commit}", needs=(CARGO, CC))
 
 
 def old_etcd(version: str) -> Tool:
