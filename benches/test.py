@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest import mock
 
-from runner import binaries, host, options, page, page_summary, page_update, relay, siege_report, tables
+from runner import binaries, cluster, options, page, page_summary, page_update, relay, siege_report, tables
 from runner.results import ANONYMOUS, MEMORY, P50, P99, RATE, Result
 from runner.sections import REPORT, soak, threads
 from runner.slow_disk import SlowDisk
@@ -27,7 +27,7 @@ socket.setdefaulttimeout(120)
 
 @contextlib.contextmanager
 def link(delay_ms: float = DELAY_MS) -> Iterator[tuple[socket.socket, socket.socket]]:
-    port = host.free_port()
+    port = cluster.free_port()
     with (
         socket.create_server(("127.0.0.1", 0)) as server,
         relay.running({port: server.getsockname()[1]}, delay_ms),

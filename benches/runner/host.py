@@ -1,12 +1,9 @@
-"""Operating system services: child processes, their resource use, ports and memory limits."""
+"""Operating system services: child processes, their resource use and memory limits."""
 
 import contextlib
-import itertools
 import os
 import platform
-import random
 import re
-import socket
 import subprocess
 import tempfile
 import threading
@@ -18,9 +15,6 @@ from pathlib import Path
 COMMAND_TIMEOUT_SECONDS = 1800
 POLL_SECONDS = 0.01
 SAMPLE_SECONDS = 0.25
-# Below the ephemeral range, so that no outgoing connection takes a stopped member's port.
-PORTS = range(10_000, 32_000)
-PORT_CANDIDATES = itertools.cycle(random.sample(PORTS, len(PORTS)))
 
 
 @contextlib.contextmanager
@@ -152,14 +146,6 @@ def sampling(read: Callable[[], float]) -> Iterator[list[float]]:
             done.set()
         polling.result()
     samples.append(read())
-
-
-def free_port() -> int:
-    for port in itertools.islice(PORT_CANDIDATES, len(PORTS)):
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind(("127.0.0.1", port))
-            return port
-    raise RuntimeError("no free loopback port")
 
 
 @contextlib.contextmanager

@@ -42,6 +42,7 @@ def secure_clients(members: list[Member], directory: Path) -> None:
     context.load_verify_locations(directory / "ca.crt")
     context.load_cert_chain(directory / "client.crt", directory / "client.key")
     for member in members:
+        member.client_url = member.client_url.replace("http:", "https:")
         member.tls = context
         member.load_flags.append(f"--tls={directory}")
         member.flags += flags(directory, "")

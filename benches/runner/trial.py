@@ -52,7 +52,7 @@ class Trial:
         with tempfile.TemporaryDirectory(dir=self.directory) as directory, contextlib.ExitStack() as cleanup:
             members = [Member(self.binary, Path(directory, f"m{index}"), link_ms, fsync_ms) for index in range(count)]
             if link_ms:
-                routes = {member.advertised_port: member.peer_port for member in members}
+                routes = {member.advertised_port: member.listen_peer_port for member in members}
                 cleanup.enter_context(relay.running(routes, link_ms))
             for member in members:
                 cleanup.callback(member.kill)

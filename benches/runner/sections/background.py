@@ -37,7 +37,7 @@ def maintenance(trial: Trial) -> Samples:
         for seed in range(REVISIONS_PER_KEY):
             trial.fill(member, keys, f"--seed {seed}")
         trial.settle(5)
-        learner.launcher = LOW_PRIORITY
+        learner.prefix = LOW_PRIORITY
         save = [trial.tool("etcdctl"), "snapshot", "save", trial.directory / "db", f"--endpoints={member.endpoint}"]
         ranges = f"range-full --keys {keys} --clients 1 --seconds {trial.options.seconds}"
         tasks: dict[str, Callable[[], object]] = {

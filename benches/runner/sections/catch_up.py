@@ -4,6 +4,8 @@ import contextlib
 import http.client
 import re
 
+from launcher import free_port
+
 from .. import host
 from ..cluster import Member, form
 from ..results import TIME, Samples
@@ -26,7 +28,7 @@ def catch_up(trial: Trial, member: Member, revision: int) -> float:
     etcd serves only after it has published its attributes through Raft. After a snapshot, that
     sometimes takes 7 s or more. To exclude this stall, etcd may report the revision in its metrics.
     """
-    metrics = f"127.0.0.1:{host.free_port()}"
+    metrics = f"127.0.0.1:{free_port()}"
     member.flags.append(f"--listen-metrics-urls=http://{metrics}")
 
     def is_current() -> bool:

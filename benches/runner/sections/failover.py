@@ -7,8 +7,10 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 
+from launcher import REQUEST_ERRORS, encode
+
 from .. import tls
-from ..cluster import REQUEST_ERRORS, TIMEOUT_SECONDS, Member, encode, form
+from ..cluster import TIMEOUT_SECONDS, Member, form
 from ..results import Samples
 from ..trial import Trial
 

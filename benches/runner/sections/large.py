@@ -31,7 +31,7 @@ def large_members(trial: Trial, count: int, memory_gb: float, memory_limit: str 
             if memory_limit and trial.server != "etcd":
                 member.flags.append(f"--memory-limit={memory_limit}")
             if memory_gb:
-                member.launcher = limits.enter_context(host.memory_limit(memory_gb))
+                member.prefix = limits.enter_context(host.memory_limit(memory_gb))
         yield members
 
 
@@ -65,7 +65,7 @@ def join_against_copy(trial: Trial, row: str, learner: Member, leader: Member) -
         return
     host.evict(leader.data)
     # The baseline runs in the learner's cgroup, if any, so it cannot cache more than the learner.
-    copied = host.timed(lambda: host.run(*learner.launcher, "cp", "-r", "--reflink=never", source, learner.data))
+    copied = host.timed(lambda: host.run(*learner.prefix, "cp", "-r", "--reflink=never", source, learner.data))
     copied += host.timed(lambda: host.run("sync", *host.files(learner.data), learner.data))
     yield DISK, "Data files", host.disk_mb(source)
     yield TIME, "Copying and syncing the data files", copied

@@ -7,8 +7,10 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+from launcher import REQUEST_ERRORS, encode
+
 from .. import binaries, host
-from ..cluster import REQUEST_ERRORS, Member, encode, form
+from ..cluster import Member, form
 from ..results import CPU, MEMORY, RATE, TIME, Samples
 from ..trial import Trial
 

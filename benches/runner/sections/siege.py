@@ -49,7 +49,7 @@ def besiege(trial: Trial, *arguments: str, pinned: bool = False) -> Samples:
                 raise RuntimeError("separating the members from the clients takes two cores")
             command = ["taskset", "--cpu-list", ",".join(others), *command]
             for member in members:
-                member.launcher = ["taskset", "--cpu-list", first]
+                member.prefix = ["taskset", "--cpu-list", first]
         if trial.server != "etcd":
             for member in members:
                 member.flags.append(f"--memory-limit={MEMORY_LIMIT_MIB}MiB")
