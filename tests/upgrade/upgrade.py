@@ -14,13 +14,10 @@ It ends with 0 when all of that held; else it says what did not, and leaves data
 
 import argparse
 import base64
-import http.client
-import json
 import os
 import random
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -29,7 +26,12 @@ import time
 import zlib
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "support"))
+import launcher
+from launcher import REQUEST_ERRORS, WaitError, encode
+
 PATIENCE_SECONDS = 120
+REQUEST_SECONDS = 30
 # So much at the beginning that records lie in files, snapshots are compressed, and a member that stops leaves its state to the next.
 LONG_VALUES, LONG_VALUE_BYTES = 192, 64 << 10
 # A short log, so that whoever is away for a while needs a snapshot.
@@ -43,45 +45,24 @@ class Failure(Exception):
     """Something did not hold."""
 
 
-class Refusal(Exception):
-    """A member answered with an error, or not at all."""
+class Member(launcher.Member):
+    def __init__(self, root, name, flags=FLAGS):
+        super().__init__("", root / name, flags, timeout_seconds=PATIENCE_SECONDS)
+        self.build = None
 
-
-def encoded(data):
-    return base64.b64encode(data).decode()
-
-
-def free_urls(count):
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    urls = [f"http://127.0.0.1:{held.getsockname()[1]}" for held in sockets]
-    for held in sockets:
-        held.close()
-    return urls
-
-
-class Member:
-    def __init__(self, root, name, client_url, peer_url):
-        self.name, self.client_url, self.peer_url = name, client_url, peer_url
-        self.data, self.log = root / name, root / f"{name}.log"
-        self.build = self.process = None
-
-    def start(self, build, program, cluster, *flags):
-        urls = [f"--{flag}={self.client_url}" for flag in ("listen-client-urls", "advertise-client-urls")]
-        urls += [f"--{flag}={self.peer_url}" for flag in ("listen-peer-urls", "initial-advertise-peer-urls")]
-        command = [program, f"--name={self.name}", f"--data-dir={self.data}", f"--initial-cluster={cluster}", *urls, *FLAGS, *flags]
+    def start(self, build, program, *flags):
         with self.log.open("a") as log:
-            print(f"--- {build}", file=log, flush=True)
-            self.build, self.process = build, subprocess.Popen(command, stdout=log, stderr=log)
+            print(f"--- {build}", file=log)
+        self.build, self.binary = build, program
+        self.launch(*flags)
 
     def stop(self, how):
-        process, self.process = self.process, None
-        process.send_signal(how)
-        try:
-            code = process.wait(PATIENCE_SECONDS)
-        finally:
-            process.kill()
+        code = super().stop(how)
         if how == signal.SIGTERM and code != 0:
             raise Failure(f"{self.name} ({self.build}) stopped with {code}")
+
+    def send(self, method, path, body="", timeout=None):
+        return super().send(method, path, body, timeout or REQUEST_SECONDS)
 
     def layout(self):
         """The version of the data directory. Early releases have no file for it here."""
@@ -91,57 +72,26 @@ class Member:
     def checksums(self):
         return {path: zlib.crc32(path.read_bytes()) for path in self.data.rglob("*") if path.is_file()}
 
-    def request(self, method, path, body=None):
-        connection = http.client.HTTPConnection(self.client_url.removeprefix("http://"), timeout=30)
-        try:
-            connection.request(method, path, body)
-            answer = connection.getresponse()
-            text = answer.read().decode()
-        except (OSError, http.client.HTTPException) as error:
-            raise Refusal(f"{self.name}: {error}") from error
-        finally:
-            connection.close()
-        if answer.status != 200:
-            raise Refusal(f"{self.name}: {text}")
-        return text
-
-    def call(self, path, **body):
-        return json.loads(self.request("POST", f"/v3/{path}", json.dumps(body)))
-
-    def metric(self, name):
-        lines = self.request("GET", "/metrics").splitlines()
-        return sum(float(line.split()[-1]) for line in lines if line.startswith(name))
-
 
 class Cluster:
-    def __init__(self, root, programs):
-        urls = free_urls(6)
-        self.members = [Member(root, name, urls.pop(), urls.pop()) for name in "abc"]
+    def __init__(self, root, programs, flags=FLAGS):
+        self.members = [Member(root, name, flags) for name in "abc"]
+        for member in self.members:
+            member.initial_cluster = self.members
         self.programs = programs
         # Each key is written once.
         self.acknowledged = {}
         self.is_over = threading.Event()
 
     def start(self, member, build, *flags):
-        member.start(build, self.programs[build], ",".join(f"{each.name}={each.peer_url}" for each in self.members), *flags)
+        member.start(build, self.programs[build], *flags)
 
     def until(self, what, attempt):
         """What `attempt` gives, as soon as that is true."""
-        deadline, refusal = time.monotonic() + PATIENCE_SECONDS, ""
-        while time.monotonic() < deadline:
-            for member in self.members:
-                if member.process and member.process.poll() is not None:
-                    raise Failure(f"{member.name} ({member.build}) ended with {member.process.returncode}")
-            try:
-                if result := attempt():
-                    return result
-            except Refusal as error:
-                refusal = f" ({error})"
-            time.sleep(0.1)
-        raise Failure(f"never came about: {what}{refusal}")
+        return launcher.until(what, attempt, self.members, PATIENCE_SECONDS, poll_seconds=0.1)
 
     def put(self, member, key, value):
-        key, value = encoded(key.encode()), encoded(value)
+        key, value = encode(key), encode(value)
         member.call("kv/put", key=key, value=value)
         self.acknowledged[key] = value
         return True
@@ -153,7 +103,7 @@ class Cluster:
             number += 1
             try:
                 self.put(member, f"/short/{member.name}/{number:06}", os.urandom(random.randrange(1, 300)))
-            except Refusal:
+            except REQUEST_ERRORS:
                 self.is_over.wait(0.1)
 
     def write_long(self, member, count):
@@ -182,7 +132,7 @@ class Cluster:
             found, start, answer = {}, b"", {"more": True}
             # In pages, because the gateway limits the size of a response.
             while answer.get("more"):
-                page = {"key": encoded(start + b"\0"), "range_end": "AA==", "limit": 200}
+                page = {"key": encode(start + b"\0"), "range_end": "AA==", "limit": 200}
                 answer = self.until(f"a range at {member.name}", lambda: member.call("kv/range", **page))
                 found |= {kv["key"]: kv["value"] for kv in answer["kvs"]}
                 start = base64.b64decode(answer["kvs"][-1]["key"])
@@ -204,7 +154,7 @@ class Cluster:
         def attempt():
             try:
                 return member.call(path, **body)
-            except Refusal as refusal:
+            except REQUEST_ERRORS as refusal:
                 if done not in str(refusal):
                     raise
                 return True
@@ -238,15 +188,14 @@ class Cluster:
 
     def restore_with_former(self, source):
         """Restores a snapshot of `source` as a single former member, which must have the same history."""
-        member = Member(source.data.parent, "restored", *free_urls(2))
-        file, cluster = member.data.with_suffix(".db"), f"{member.name}={member.peer_url}"
+        member = Member(source.data.parent, "restored")
+        file = member.data.with_suffix(".db")
         self.until("a write", lambda: self.put(source, "/saved", b"v"))
         expected = source.call("maintenance/hashkv")
-        flags = [f"--name={member.name}", f"--initial-cluster={cluster}", f"--initial-advertise-peer-urls={member.peer_url}"]
-        flags.append("--bump-revision=0")
+        flags = [*member.identity_flags(), "--bump-revision=0"]
         subprocess.run([self.programs["new"], "snapshot", "save", file, f"--endpoints={source.client_url}"], check=True)
-        subprocess.run([self.programs["former"], "snapshot", "restore", file, f"--data-dir={member.data}", *flags], check=True)
-        member.start("former", self.programs["former"], cluster)
+        subprocess.run([self.programs["former"], "snapshot", "restore", file, *flags], check=True)
+        member.start("former", self.programs["former"])
         try:
             found = self.until("a hash", lambda: member.call("maintenance/hashkv", revision=expected["hash_revision"]))
         finally:
@@ -272,7 +221,7 @@ class Cluster:
         raise Failure(f"{member.name} was never sent a snapshot")
 
     def write_deeply(self, member):
-        txn = {"success": [{"request_put": {"key": encoded(b"/deep"), "value": encoded(b"v")}}]}
+        txn = {"success": [{"request_put": {"key": encode(b"/deep"), "value": encode(b"v")}}]}
         for _ in range(1, LEVELS):
             txn = {"success": [{"request_txn": txn}]}
         return member.call("kv/txn", **txn)
@@ -311,13 +260,12 @@ def main():
     cluster = Cluster(root, {"former": args.former, "new": args.new})
     try:
         roll(cluster)
-    except (Failure, Refusal, subprocess.SubprocessError) as failure:
+    except (Failure, WaitError, *REQUEST_ERRORS, subprocess.SubprocessError) as failure:
         sys.exit(f"{failure}\ndata and logs are in {root}")
     finally:
         cluster.is_over.set()
         for member in cluster.members:
-            if member.process:
-                member.stop(signal.SIGKILL)
+            member.kill()
     for aside in sorted(root.glob("*/member/state/**/*.bad*")):
         print(f"a build could not use this, and made it anew: {aside.relative_to(root)}")
     shutil.rmtree(root)

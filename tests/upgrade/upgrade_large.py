@@ -33,8 +33,10 @@ import zlib
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "support"))
 import upgrade
-from upgrade import Failure, Refusal, encoded, free_urls
+from launcher import REQUEST_ERRORS, ErrorResponse, WaitError, encode
+from upgrade import Failure, Member
 
 # Ends a wait that would never succeed. It is far above the duration of any step.
 TIMEOUT_SECONDS = 900
@@ -70,12 +72,13 @@ def checksum(encoded_value):
 
 
 def run(*command):
-    """Runs a command and returns its output. A failure raises `Refusal`, so that `Cluster.until` retries it."""
+    """Runs a command and returns its output. A failure raises `ErrorResponse`, so that `Cluster.until` retries it."""
     result = subprocess.run(
         command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=TIMEOUT_SECONDS, check=False
     )
     if result.returncode != 0:
-        raise Refusal(f"`{' '.join(map(str, command))}` exited with {result.returncode}: {result.stdout.strip()}")
+        words = " ".join(map(str, command))
+        raise ErrorResponse(f"`{words}` exited with {result.returncode}: {result.stdout.strip()}")
     return result.stdout
 
 
@@ -90,48 +93,17 @@ def find_marker(path):
         return False, file.tell()
 
 
-class Member(upgrade.Member):
-    """A member with the default snapshot settings."""
-
-    def identity(self, cluster):
-        return [
-            f"--name={self.name}",
-            f"--data-dir={self.data}",
-            f"--initial-cluster={cluster}",
-            f"--initial-advertise-peer-urls={self.peer_url}",
-        ]
-
-    def arguments(self, cluster):
-        return [
-            *self.identity(cluster),
-            f"--listen-peer-urls={self.peer_url}",
-            f"--listen-client-urls={self.client_url}",
-            f"--advertise-client-urls={self.client_url}",
-        ]
-
-    def start(self, build, program, cluster, *flags):
-        self.build = build
-        with self.log.open("a") as log:
-            print(f"--- {build}", file=log, flush=True)
-            self.process = subprocess.Popen([program, *self.arguments(cluster), *flags], stdout=log, stderr=log)
-
-    def status(self):
-        return self.call("maintenance/status")
-
-    def written_bases(self, build):
-        """Returns the names of the base backups that this member has logged while it ran `build`."""
-        runs = re.split(r"^--- ", self.log.read_text(), flags=re.MULTILINE)
-        log = "".join(text for text in runs if text.startswith(f"{build}\n"))
-        return set(re.findall(f"backup written.*?({BASE_NAME})", log))
+def written_bases(member, build):
+    """Returns the names of the base backups that the member has logged while it ran `build`."""
+    runs = re.split(r"^--- ", member.log.read_text(), flags=re.MULTILINE)
+    log = "".join(text for text in runs if text.startswith(f"{build}\n"))
+    return set(re.findall(f"backup written.*?({BASE_NAME})", log))
 
 
 class Cluster(upgrade.Cluster):
     """Three members and their clients. `acknowledged` maps each key to the checksum of its value."""
 
     def __init__(self, root, programs, megabytes, compresses):
-        super().__init__(root, programs)
-        self.members = [Member(root, each.name, each.client_url, each.peer_url) for each in self.members]
-        self.initial_cluster = ",".join(f"{each.name}={each.peer_url}" for each in self.members)
         self.root = root
         self.data_bytes = megabytes * MEGABYTE
         self.backups = root / "backups"
@@ -142,7 +114,9 @@ class Cluster(upgrade.Cluster):
         self.storage_flags = [self.key_flag, f"--quota-backend-bytes={2 * self.data_bytes + (1 << 30)}"]
         if compresses:
             self.storage_flags.append("--encryption-compress")
-        self.flags = [*self.storage_flags, f"--backup-dir={self.backups}", "--backup-log-interval=1s"]
+        # The members keep the default snapshot settings.
+        flags = [*self.storage_flags, f"--backup-dir={self.backups}", "--backup-log-interval=1s"]
+        super().__init__(root, programs, flags)
         # The times at which each member has acknowledged its client's writes.
         self.write_times = {member: [] for member in self.members}
         self.pool = ThreadPoolExecutor(WORKERS)
@@ -162,9 +136,6 @@ class Cluster(upgrade.Cluster):
 
         return super().until(what, attempt_unless_over)
 
-    def start(self, member, build, *flags):
-        member.start(build, self.programs[build], self.initial_cluster, *self.flags, *flags)
-
     def others(self, member):
         return [other for other in self.members if other is not member]
 
@@ -182,8 +153,8 @@ class Cluster(upgrade.Cluster):
 
     def put(self, member, values):
         """Writes the values in one transaction, and records them once it is acknowledged."""
-        texts = {key: encoded(value) for key, value in values.items()}
-        puts = [{"request_put": {"key": encoded(key), "value": text}} for key, text in texts.items()]
+        texts = {key: encode(value) for key, value in values.items()}
+        puts = [{"request_put": {"key": encode(key), "value": text}} for key, text in texts.items()]
         member.call("kv/txn", success=puts)
         self.acknowledged.update({key: checksum(text) for key, text in texts.items()})
         return True
@@ -205,7 +176,7 @@ class Cluster(upgrade.Cluster):
             list(self.pool.map(self.load_batch, range(done, end)))
             self.wait_for_backups()
             done = end
-        stored_bytes = int(self.members[0].status()["dbSizeInUse"])
+        stored_bytes = int(self.members[0].call("maintenance/status")["dbSizeInUse"])
         if stored_bytes < self.data_bytes:
             raise Failure(f"the store holds {stored_bytes} bytes, expected at least {self.data_bytes}")
         self.report(f"loaded {stored_bytes // MEGABYTE} MB in {len(self.acknowledged)} keys")
@@ -218,7 +189,7 @@ class Cluster(upgrade.Cluster):
             key = b"/client/%s/%08d" % (member.name.encode(), number)
             try:
                 self.put(member, {key: make_value(random.randrange(len(MARKER), CLIENT_VALUE_BYTES_MAX))})
-            except Refusal:
+            except REQUEST_ERRORS:
                 self.is_over.wait(0.1)
             else:
                 self.write_times[member].append(time.monotonic())
@@ -243,7 +214,7 @@ class Cluster(upgrade.Cluster):
         keys = sorted(expected)
         for start in range(0, len(keys), RANGE_KEYS):
             page = keys[start : start + RANGE_KEYS]
-            request = {"key": encoded(page[0]), "range_end": encoded(page[-1] + b"\0")}
+            request = {"key": encode(page[0]), "range_end": encode(page[-1] + b"\0")}
             response = self.until(f"a read at {member.name}", lambda body=request: member.call("kv/range", **body))
             found = {base64.b64decode(kv["key"]): checksum(kv.get("value", "")) for kv in response.get("kvs", [])}
             for key in page:
@@ -289,9 +260,8 @@ class Cluster(upgrade.Cluster):
 
         def is_backed_up():
             for member in self.members:
-                status = member.status()
-                if status.get("leader") == status["header"]["member_id"]:
-                    member.request("GET", "/readyz/backup")
+                if member.is_leader():
+                    member.get("/readyz/backup")
                     return member.metric("kelson_backup_kept_revision") >= revision
             return False
 
@@ -309,13 +279,13 @@ class Cluster(upgrade.Cluster):
 
     def write_base(self, member):
         """Has the member write a base backup of all data, as it would after six hours."""
-        before = member.written_bases(member.build)
+        before = written_bases(member, member.build)
         age_seconds = time.time() - max(base.stat().st_mtime for base in self.bases())
         member.stop(signal.SIGTERM)
         self.start(member, member.build, f"--backup-interval={max(int(age_seconds), 5)}s")
         self.wait_until_healthy(member)
         self.let_lead(member)
-        self.until("a new base backup", lambda: member.written_bases(member.build) - before)
+        self.until("a new base backup", lambda: written_bases(member, member.build) - before)
         self.report(f"{member.name} ({member.build}) wrote a base backup")
         # With its short interval, this member would keep writing base backups.
         self.hand_over_backups(self.others(member)[0])
@@ -327,12 +297,11 @@ class Cluster(upgrade.Cluster):
         self.wait_for_backups()
         source = [f"--from={self.backups}", self.key_flag]
         self.report(run(self.programs["new"], "backup", "verify", *source).strip())
-        member = Member(self.root, f"restored-{build}", *free_urls(2))
-        cluster = f"{member.name}={member.peer_url}"
-        output = run(self.programs[build], "restore", "--bump-revision=0", *source, *member.identity(cluster))
-        base = re.search(BASE_NAME, output)[0]
         # The restored member gets no backup location, because it would start a timeline there.
-        member.start(build, self.programs[build], cluster, *self.storage_flags)
+        member = Member(self.root, f"restored-{build}", self.storage_flags)
+        output = run(self.programs[build], "restore", "--bump-revision=0", *source, *member.identity_flags())
+        base = re.search(BASE_NAME, output)[0]
+        self.start(member, build)
         try:
             self.check_writes(member, expected)
             restored_hash = self.hash_at(member, revision)["hash"]
@@ -348,7 +317,7 @@ class Cluster(upgrade.Cluster):
     def prepare(self):
         """Follows "Before you upgrade" in the manual."""
         for member in self.members:
-            run(self.programs["new"], "check-config", *member.arguments(self.initial_cluster), *self.flags)
+            run(self.programs["new"], "check-config", *member.arguments())
         self.etcdctl(self.members[:1], "endpoint", "health", "--cluster")
         self.wait_for_backups()
         snapshot = self.root / "before-upgrade.db"
@@ -367,7 +336,7 @@ class Cluster(upgrade.Cluster):
 
     def replace_binary(self, member, build):
         """Follows "Upgrade a cluster" in the manual, which is also the way back."""
-        run(self.programs[build], "check-config", *member.arguments(self.initial_cluster), *self.flags)
+        run(self.programs[build], "check-config", *member.arguments())
         began_at = time.monotonic()
         member.stop(signal.SIGTERM)
         self.wait_for_writes(self.others(member))
@@ -403,7 +372,7 @@ def upgrade_and_roll_back(cluster):
     cluster.check_members(b"/client/")
     cluster.replace_binary(c, "new")
     cluster.check_members(b"/")
-    former_bases.update(*(member.written_bases("former") for member in cluster.members))
+    former_bases.update(*(written_bases(member, "former") for member in cluster.members))
     if cluster.check_restore("new") not in former_bases:
         raise Failure("the restore did not start from a base backup of the former build")
     cluster.check_encryption(*directories)
@@ -440,13 +409,12 @@ def main():
     cluster = Cluster(root, {"former": args.former, "new": args.new}, args.megabytes, args.encryption_compress)
     try:
         write_count = upgrade_and_roll_back(cluster)
-    except (Failure, Refusal, OSError, subprocess.SubprocessError) as failure:
+    except (Failure, WaitError, *REQUEST_ERRORS, subprocess.SubprocessError) as failure:
         sys.exit(f"FAIL: {failure}\nThe data and the logs are in {root}")
     finally:
         cluster.is_over.set()
         for member in cluster.members:
-            if member.process:
-                member.stop(signal.SIGKILL)
+            member.kill()
     shutil.rmtree(root)
     print(f"passed with {args.megabytes} MB and {write_count} acknowledged writes")
 
