@@ -10,6 +10,9 @@ from pathlib import Path
 
 from support import KELSON, TIMEOUT_SECONDS, Case, run, status
 
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/support"))
+from launcher import Member
+
 PEERS = Path(os.environ.get("KELSON_PEERS", Path.home() / ".cache/kelson-peers"))
 INITDB = max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
 LEADER_KEY = "/service/demo/leader"
@@ -23,21 +26,15 @@ PYTHON = "/usr/bin/python3"
 class BackToEtcd(Case):
     def setUp(self) -> None:
         super().setUp()
-        self.client, self.peer, self.rest, self.postgres = (f"127.0.0.1:{self.port()}" for _ in range(4))
-        peer = f"http://{self.peer}"
-        self.identity = ["--name=a", f"--initial-cluster=a={peer}", f"--initial-advertise-peer-urls={peer}"]
+        self.rest, self.postgres = (f"127.0.0.1:{self.port()}" for _ in range(2))
+        self.member = Member(KELSON, self.root / "old", ["--log-level=error"], name="a", env={})
+        self.addCleanup(self.member.kill)
+        self.client = self.member.endpoint
         self.ctl = [PEERS / "etcdctl", f"--endpoints={self.client}", "--dial-timeout=1m", "--command-timeout=1m"]
 
-    def serve(self, binary: Path, directory: str) -> subprocess.Popen[bytes]:
-        url = f"http://{self.client}"
-        urls = [
-            f"--listen-client-urls={url}",
-            f"--advertise-client-urls={url}",
-            f"--listen-peer-urls=http://{self.peer}",
-        ]
-        member = self.start([binary, *self.identity, *urls, f"--data-dir={directory}", "--log-level=error"])
-        self.wait_until(lambda: status(f"{url}/readyz") == 200)
-        return member
+    def serve(self) -> None:
+        self.member.launch()
+        self.member.wait(lambda: self.member.get("/readyz"))
 
     def stop(self, process: subprocess.Popen[bytes]) -> None:
         process.terminate()
@@ -86,8 +83,9 @@ class BackToEtcd(Case):
     def go_back(self, login: dict[str, str]) -> None:
         # Raise the term and the index above those that a new etcd reaches during the test.
         for _ in range(3):
-            self.stop(self.serve(KELSON, "old"))
-        member = self.serve(KELSON, "old")
+            self.serve()
+            self.member.stop()
+        self.serve()
         for _ in range(1000):
             self.assertEqual(status(f"http://{self.client}/v3/kv/put", b'{"key":"YQ=="}'), 200)
         if login:
@@ -99,11 +97,11 @@ class BackToEtcd(Case):
         self.wait_until(self.is_primary)
         term = self.term()
 
-        self.stop(member)
-        self.output(
-            [KELSON, "export", "etcd-data-dir", self.root / "old", f"--data-dir={self.root}/new", *self.identity]
-        )
-        self.serve(PEERS / "etcd", "new")
+        self.member.stop()
+        self.member.binary = PEERS / "etcd"
+        self.member.data = self.root / "new"
+        self.output([KELSON, "export", "etcd-data-dir", self.root / "old", *self.member.identity_flags()])
+        self.serve()
         # The export contains the key. Only a Patroni that works with etcd creates it again.
         self.output([*self.ctl, "del", LEADER_KEY])
         self.wait_until(self.is_primary)

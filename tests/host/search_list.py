@@ -15,6 +15,9 @@ import tempfile
 import threading
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "support"))
+from launcher import Member
+
 KNOWN_NAME = b"\x05etcd1\x03dc1\x04corp\x04test"
 # Every name in this domain exists, but has no address.
 EMPTY_DOMAIN = b"\x05empty\x04test"
@@ -49,8 +52,6 @@ def reaches(client: list[str], host: str) -> bool:
 
 
 def check_cases(kelson: str, etcdctl: str, resolv_conf: Path) -> bool:
-    if not any(reaches([etcdctl], "127.0.0.1") for _ in range(20)):
-        sys.exit("the member did not start")
     results = []
     for host, lines, resolves in CASES:
         resolv_conf.write_text(f"nameserver 127.0.0.1\n{lines}\n")
@@ -71,11 +72,13 @@ def main(kelson: str, etcdctl: str) -> int:
         resolv_conf = Path(directory, "resolv.conf")
         resolv_conf.touch()
         subprocess.run(["mount", "--bind", resolv_conf, "/etc/resolv.conf"], check=True)
-        with subprocess.Popen([kelson, f"--data-dir={directory}/data", "--log-level=error"], env={}) as member:
-            try:
-                return 0 if check_cases(kelson, etcdctl, resolv_conf) else 1
-            finally:
-                member.kill()
+        member = Member(kelson, Path(directory, "data"), client_url="http://127.0.0.1:2379", env={})
+        member.launch()
+        try:
+            member.ready()
+            return 0 if check_cases(kelson, etcdctl, resolv_conf) else 1
+        finally:
+            member.kill()
 
 
 if __name__ == "__main__":

@@ -130,9 +130,9 @@ def populate(api: Api, count: int) -> None:
         start_pod(api, pod, addresses, 1)
 
 
-def history(port: int) -> Iterator[tuple[bytes, bytes]]:
+def history(url: str) -> Iterator[tuple[bytes, bytes]]:
     request = json.dumps({"create_request": {"key": "AA==", "range_end": "AA==", "start_revision": 1}})
-    with urllib.request.urlopen(f"http://127.0.0.1:{port}/v3/watch", request.encode(), timeout=60) as stream:
+    with urllib.request.urlopen(f"{url}/v3/watch", request.encode(), timeout=60) as stream:
         last = int(json.loads(stream.readline())["result"]["header"]["revision"])
         for line in stream:
             for event in json.loads(line)["result"].get("events", []):
@@ -174,7 +174,7 @@ def main() -> None:
             plane.start_apiserver()
             plane.wait_ready()
             populate(plane.api, options.applications)
-            records = list(history(plane.members["store"][0]))
+            records = list(history(plane.members["store"].client_url))
         finally:
             plane.stop_all()
     options.output.write_bytes(encode(records))

@@ -17,7 +17,7 @@ import urllib.request
 
 from api import Refused, Watch
 from kubelet import Kubelet
-from plane import CONTROLLERS, Plane, free_ports
+from plane import CONTROLLERS, Plane, free_port
 from scenario import NO_ANSWER, OUTAGE_SECONDS, PANICS, Scenario, config_map, equal, namespace_path, wait_for
 
 WRITERS = 6
@@ -260,12 +260,12 @@ class Move(Scenario):
         equal(found, {}, "there, but nobody made it:")
 
     def new_store(self, program, client=None):
-        ports = free_ports(2)
-        return Store(program, f"{program}-{next(self.numbers)}", client or ports[0], ports[1])
+        return Store(program, f"{program}-{next(self.numbers)}", client or free_port(), free_port())
 
     def start_store(self, store):
         """Starts it; an API server that is started from now on has it as its store."""
-        self.plane.store, self.plane.members = store.program, {store.name: (store.client, store.peer)}
+        member = self.plane.new_member(store.name, client_url=store.client_url(), peer_url=f"http://127.0.0.1:{store.peer}")
+        self.plane.store, self.plane.members = store.program, {store.name: member}
         self.plane.start_member(store.name)
         self.plane.wait_store(store.name)
 

@@ -3,24 +3,19 @@
 import contextlib
 import os
 import signal
-import socket
 import subprocess
+import sys
 import time
-import urllib.request
+from pathlib import Path
 
 from api import Api
+
+sys.path.append(str(Path(__file__).resolve().parents[2] / "support"))
+from launcher import Member, free_port
 
 TOKEN = "the-token-of-the-test"
 START_SECONDS = 180
 CONTROLLERS = ("kube-controller-manager", "kube-scheduler")
-
-
-def free_ports(count):
-    with contextlib.ExitStack() as stack:
-        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for one in sockets:
-            one.bind(("127.0.0.1", 0))
-        return [one.getsockname()[1] for one in sockets]
 
 
 class Plane:
@@ -28,10 +23,10 @@ class Plane:
 
     def __init__(self, store, folder, members=1):
         self.store, self.folder = store, folder
-        self.api_port, self.manager_port, self.scheduler_port, *ports = free_ports(3 + 2 * members)
+        self.api_port, self.manager_port, self.scheduler_port = (free_port() for _ in range(3))
         # The members of the store, by the name of their process.
         names = ["store"] + [f"store-{number}" for number in range(1, members)]
-        self.members = dict(zip(names, zip(ports[:members], ports[members:])))
+        self.members = {name: self.new_member(name) for name in names}
         self.api = Api(self.api_port, TOKEN)
         self.running = {}
         self.more_flags = {}  # for the API server
@@ -57,20 +52,17 @@ class Plane:
         for name in self.members:
             self.start_member(name)
 
+    def new_member(self, name, **settings):
+        return Member("", Path(self.path(f"data-{name}")), name=name, timeout_seconds=5, **settings)
+
     def start_member(self, name):
-        client, peer = (f"http://127.0.0.1:{port}" for port in self.members[name])
+        member = self.members[name]
+        member.binary, member.initial_cluster = os.environ[self.store.upper()], list(self.members.values())
         flags = {
-            "name": name,
-            "data-dir": self.path(f"data-{name}"),
-            "listen-client-urls": client,
-            "advertise-client-urls": client,
-            "listen-peer-urls": peer,
-            "initial-advertise-peer-urls": peer,
-            "initial-cluster": ",".join(f"{one}=http://127.0.0.1:{port}" for one, (_, port) in self.members.items()),
             "watch-progress-notify-interval": "5s",  # as kubeadm sets it
             "log-level": "warn",
         } | self.store_flags
-        self.start(name, [os.environ[self.store.upper()]] + [f"--{flag}={value}" for flag, value in flags.items()])
+        self.running[name] = member.launch(*(f"--{flag}={value}" for flag, value in flags.items()))
 
     def leader(self):
         """The name of the member that leads the store."""
@@ -84,7 +76,7 @@ class Plane:
     def start_apiserver(self):
         key = self.path("service-accounts.key")
         flags = {
-            "etcd-servers": ",".join(f"http://127.0.0.1:{client}" for client, _ in self.members.values()),
+            "etcd-servers": ",".join(member.client_url for member in self.members.values()),
             "etcd-compaction-interval": "60s",
             "bind-address": "127.0.0.1",
             "secure-port": self.api_port,
@@ -153,8 +145,7 @@ class Plane:
                 self.stop(name)
 
     def ask_store(self, path, member="store"):
-        with urllib.request.urlopen(f"http://127.0.0.1:{self.members[member][0]}{path}", timeout=5) as answer:
-            return answer.read().decode()
+        return self.members[member].get(path)
 
     def wait_store(self, member="store"):
         """Seconds until a member of the store says that it is healthy."""

@@ -4,7 +4,6 @@ TLS, compactions and expiring leases. Started by `run.sh switch`; the commands a
 import argparse
 import base64
 import contextlib
-import json
 import os
 import re
 import signal
@@ -14,11 +13,13 @@ import sys
 import tempfile
 import threading
 import time
-import urllib.error
 import urllib.request
+from pathlib import Path
 from typing import Any
 
-from plane import Plane, free_ports
+sys.path.append(str(Path(__file__).resolve().parents[2] / "support"))
+from launcher import ErrorResponse, Member, free_port, free_url
+from plane import Plane
 from scenario import NO_ANSWER, config_map, equal, namespace_path, wait_for
 
 from api import Refused, Watch
@@ -63,26 +64,23 @@ class Store:
 
     def __init__(self, plane: Plane, tls: Certificates, program: str, snapshot: str | None = None) -> None:
         self.tls = tls
-        urls = [f"https://127.0.0.1:{port}" for port in free_ports(6)]
-        self.urls = urls[:3]
-        self.endpoints = ",".join(self.urls)
-        peers = {f"{program}-{number}": url for number, url in enumerate(urls[3:])}
-        cluster = ",".join(f"{name}={url}" for name, url in peers.items())
-        for (name, peer), client in zip(peers.items(), self.urls, strict=True):
-            flags = [f"--name={name}", f"--data-dir={plane.path(name)}", f"--initial-cluster={cluster}"]
-            flags += [f"--initial-advertise-peer-urls={peer}"]
+        binary = os.environ[program.upper()]
+        flags = [f"--quota-backend-bytes={8 << 30}", "--client-cert-auth", "--peer-client-cert-auth"]
+        flags += [*tls.server_flags(), *tls.server_flags("peer-")]
+        self.members = [
+            Member(binary, Path(data), flags, client_url=free_url("https"), peer_url=free_url("https"), tls=tls.context)
+            for data in (plane.path(f"{program}-{number}") for number in range(3))
+        ]
+        self.endpoints = ",".join(member.client_url for member in self.members)
+        for member in self.members:
+            member.initial_cluster = self.members
             if snapshot:
-                run(KELSON, "snapshot", "restore", snapshot, "--replica", *flags)
-            flags += [f"--listen-peer-urls={peer}", f"--listen-client-urls={client}"]
-            flags += [f"--advertise-client-urls={client}", f"--quota-backend-bytes={8 << 30}"]
-            flags += ["--client-cert-auth", "--peer-client-cert-auth", *tls.server_flags(), *tls.server_flags("peer-")]
-            plane.start(name, [os.environ[program.upper()], *flags])
+                run(KELSON, "snapshot", "restore", snapshot, "--replica", *member.identity_flags())
+            plane.running[member.name] = member.launch()
         wait_for(program, lambda: self.call("range", {"key": "AA=="}))
 
     def call(self, method: str, body: dict[str, Any]) -> Any:
-        url = f"{self.urls[0]}/v3/kv/{method}"
-        with urllib.request.urlopen(url, json.dumps(body).encode(), 60, context=self.tls.context) as response:
-            return json.load(response)
+        return self.members[0].call(f"kv/{method}", 60, **body)
 
     def fill(self, megabytes: int) -> None:
         """Writes incompressible values outside the API servers' prefix."""
@@ -164,8 +162,8 @@ def wait_for_churn(store: Store, events: Observer) -> None:
     def is_compacted() -> bool:
         try:
             return not store.call("range", current)
-        except urllib.error.HTTPError as error:
-            return b"compacted" in error.read()
+        except ErrorResponse as error:
+            return "compacted" in str(error)
 
     wait_for("a compaction and an expiry", lambda: is_compacted() and events.deletions > deletions)
 
@@ -176,9 +174,9 @@ def scenario(planes: list[Plane], state_dir: str, megabytes: int, hold_timeout: 
     etcd = Store(host, tls, "etcd")
     etcd.fill(megabytes)
     snapshot = host.path("etcd.db")
-    run(KELSON, "snapshot", "save", snapshot, f"--endpoints={etcd.urls[0]}", *tls.client_flags)
+    run(KELSON, "snapshot", "save", snapshot, f"--endpoints={etcd.members[0].client_url}", *tls.client_flags)
     kelson = Store(host, tls, "kelson", snapshot)
-    address = f"127.0.0.1:{free_ports(1)[0]}"
+    address = f"127.0.0.1:{free_port()}"
     migrate = [KELSON, "migrate", f"--state-dir={state_dir}"]
     flags = [f"--from={etcd.endpoints}", f"--to={kelson.endpoints}", f"--listen-addr={address}"]
     host.start("migrate", [*migrate, *flags, "--fence", "--user=root:secret", *tls.client_flags, *tls.server_flags()])

@@ -43,7 +43,7 @@ def shell(plane: Plane, script: str, reply: str = "") -> str:
     environment = programs | {
         "HOME": os.path.abspath(plane.folder),
         "KUBECONFIG": plane.path("kubeconfig"),
-        "ETCDCTL_ENDPOINTS": f"127.0.0.1:{plane.members['store'][0]}",
+        "ETCDCTL_ENDPOINTS": plane.members["store"].endpoint,
         "BACKUP": plane.path("backup"),
     }
     command = ["bash", "-ec", 'kelson() { "$KELSON" "$@"; }\n' + script]
