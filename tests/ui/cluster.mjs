@@ -28,6 +28,13 @@ export async function startMembers(kelson, directory, names, flags = []) {
   return { members, urls };
 }
 
+/** Starts `kelson dev`, and returns its process with the fields that it prints, such as `endpoint`. */
+export async function startDev(kelson, ...flags) {
+  const process = spawn(kelson, ['dev', ...flags], { stdio: ['pipe', 'pipe', 'ignore'] });
+  const [line] = await once(process.stdout, 'data');
+  return { process, ...JSON.parse(line) };
+}
+
 /** A field of a message in protobuf, shorter than 16 kB. */
 function field(number, content) {
   const bytes = typeof content === 'string' ? encode(content) : content;

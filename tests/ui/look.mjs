@@ -4,13 +4,12 @@
 //
 //   node tests/ui/look.mjs target/release/kelson [seconds for which the costs are measured]
 
-import { spawn } from 'node:child_process';
 import { mkdtempSync, readFileSync, rmSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { base64Of, encode } from '../../src/server/api/http/ui/values.js';
 import { open, pause } from './browser.mjs';
-import { pod } from './cluster.mjs';
+import { pod, startDev } from './cluster.mjs';
 
 const [kelson = 'target/debug/kelson', measured = '20'] = process.argv.slice(2);
 const failures = [];
@@ -20,11 +19,6 @@ const caller = (endpoint) => async (path, request = {}, token = '') => {
   const headers = token && { authorization: token };
   return (await fetch(`${endpoint}/v3/${path}`, { method: 'POST', body: JSON.stringify(request), headers: headers || {} })).json();
 };
-
-async function start(...args) {
-  const process = spawn(kelson, ['dev', ...args], { stdio: ['pipe', 'pipe', 'ignore'] });
-  return { process, ...JSON.parse(await new Promise((done) => process.stdout.once('data', done))) };
-}
 
 const browser = await open(failures);
 const { evaluate, shows, hides, holds, tell } = browser;
@@ -47,7 +41,7 @@ await browser.resize([1280, 860]);
 
 // ---- A cluster to break: its buttons, and its count of writes. ----
 
-const cluster = await start('--ui');
+const cluster = await startDev(kelson, '--ui');
 const ask = caller(cluster.endpoints[0]);
 const acknowledged = () => evaluate("Number(document.getElementById('acknowledged').textContent.replaceAll(',', ''))");
 for (const [place, url] of Object.entries({ control: cluster.control, 'a member': `${cluster.endpoints[0]}/ui` })) {
@@ -133,7 +127,7 @@ await browser.resize([1280, 860]);
 
 // ---- Users: each sees what he may. ----
 
-const member = await start();
+const member = await startDev(kelson);
 const alone = caller(member.endpoint);
 await alone('kv/put', { key: base64('/shop/prices/1'), value: base64('9') });
 await alone('kv/put', { key: base64('/secret/plans/1'), value: base64('x') });
@@ -166,7 +160,7 @@ expect(await evaluate(`import('/ui/ask.js').then(({ refusalOf }) => refusalOf(${
 
 member.process.kill();
 const directory = mkdtempSync(join(tmpdir(), 'kelson-ui-'));
-const quiet = await start('--data-dir', directory);
+const quiet = await startDev(kelson, '--data-dir', directory);
 const paints = [];
 for (let time = 0; time < 15; time++) {
   await show(`${quiet.endpoint}/ui`);

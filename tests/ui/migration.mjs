@@ -4,17 +4,16 @@
 
 import assert from 'node:assert/strict';
 import { execFileSync, spawn } from 'node:child_process';
-import { once } from 'node:events';
 import { open } from './browser.mjs';
+import { startDev } from './cluster.mjs';
 
 const [kelson = 'target/debug/kelson'] = process.argv.slice(2);
 const children = [];
 
 /** Starts a member with one key, and returns its client URL. */
 async function startMember() {
-  const member = spawn(kelson, ['dev'], { stdio: ['pipe', 'pipe', 'ignore'] });
+  const { process: member, endpoint } = await startDev(kelson);
   children.push(member);
-  const { endpoint } = JSON.parse((await once(member.stdout, 'data'))[0]);
   execFileSync(kelson, ['ctl', '--endpoints', endpoint, 'put', 'key', 'value']);
   return endpoint;
 }

@@ -8,14 +8,13 @@
 // --seconds sets how long the workload runs first, to fill the plots.
 
 import assert from 'node:assert/strict';
-import { spawn } from 'node:child_process';
 import { once } from 'node:events';
 import { existsSync, mkdirSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { parseArgs } from 'node:util';
 import { open, pause } from './browser.mjs';
-import { pod, startMembers } from './cluster.mjs';
+import { pod, startDev, startMembers } from './cluster.mjs';
 
 const { values: options, positionals: [kelson = 'target/debug/kelson'] } = parseArgs({
   allowPositionals: true, options: { write: { type: 'boolean' }, seconds: { type: 'string', default: '150' } },
@@ -29,7 +28,7 @@ const BATCH_KEYS = 100;
 const directory = mkdtempSync(join(tmpdir(), 'kelson-ui-'));
 const names = ['m1', 'm2', 'm3'];
 const { members, urls } = await startMembers(kelson, directory, names, ['--backup-dir', join(directory, 'backups')]);
-const dev = spawn(kelson, ['dev', '--ui'], { stdio: ['pipe', 'pipe', 'ignore'] });
+const { process: dev, control } = await startDev(kelson, '--ui');
 const processes = [...members, dev];
 const exits = processes.map((child) => once(child, 'exit'));
 const stop = new AbortController();
@@ -104,7 +103,6 @@ async function capture(view, scroll = 'scrollTo(0, 0)') {
 }
 
 try {
-  const { control } = JSON.parse((await once(dev.stdout, 'data'))[0]);
   await populate();
   inBackground(runWorkload());
   await pause(Number(options.seconds) * 1000);

@@ -4,18 +4,16 @@
 //   node tests/ui/versions.mjs target/debug/kelson [screenshot.png]
 
 import assert from 'node:assert/strict';
-import { execFileSync, spawn } from 'node:child_process';
-import { once } from 'node:events';
+import { execFileSync } from 'node:child_process';
 import { mkdtempSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join, resolve } from 'node:path';
 import { open, pause } from './browser.mjs';
-import { pod, secret } from './cluster.mjs';
+import { pod, secret, startDev } from './cluster.mjs';
 
 const [kelson = 'target/debug/kelson', screenshot] = process.argv.slice(2);
 
-const member = spawn(kelson, ['dev'], { stdio: ['pipe', 'pipe', 'ignore'] });
-const { endpoint } = JSON.parse((await once(member.stdout, 'data'))[0]);
+const { process: member, endpoint } = await startDev(kelson);
 const directory = mkdtempSync(join(tmpdir(), 'kelson-ui-'));
 const scriptErrors = [];
 const browser = await open(scriptErrors);
