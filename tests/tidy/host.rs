@@ -21,7 +21,7 @@ const ITEMS: [(&str, &[&str]); 3] = [
     ("libc", &["abort", "exit", "_exit", "fork", "kill", "raise", "setenv", "signal", "system"]),
 ];
 /// Calls that read or install rustls's default provider. The builders panic without one if the host
-/// enables ring. `tests/tls-host` runs such a host.
+/// enables ring. `tests/host/tls-host` runs such a host.
 const DEFAULT_PROVIDER_CALLS: [&str; 6] = [
     "install_default",
     "CryptoProvider::get_default",

@@ -34,11 +34,11 @@ const JEPSEN: Layers = &[
     &["verdict"],
     &["target"],
     &["tls"],
-    &["chaosfs", "client", "model", "plan", "run_dir", "storage", "workload"],
+    &["chaosfs", "client", "plan", "run_dir", "storage", "workload"],
     &["history"],
     &["api"],
     &["decoded"],
-    &["locate", "log_pipe", "operator", "overload", "progress", "proto", "resolver", "rng", "shrink"],
+    &["locate", "log_pipe", "overload", "progress", "proto", "resolver", "rng", "shrink"],
 ];
 
 const SIM: Layers = &[
