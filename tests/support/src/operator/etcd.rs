@@ -31,8 +31,10 @@ impl Cluster<'_> {
 
     /// Stops the cluster and replaces every member with an etcd member that has the same state.
     fn export_all(&mut self) -> Result {
-        // After a linearizable read and a graceful stop, any member has every write.
+        // After a linearizable read, the first member has every write.
         self.settle()?;
+        // Several members are exported only from a snapshot.
+        let snapshot = (self.members.len() > 1).then(|| self.save_snapshot()).transpose()?;
         let kill = self.members.len() == 1 && self.random.percent(40);
         self.stop(self.all(), kill)?;
         let (source, source_wal) = (self.members[0].root.clone(), self.members[0].wal);
@@ -41,8 +43,13 @@ impl Cluster<'_> {
         for at in self.all() {
             let (mut command, root) = (self.kelson(), self.new_path("exported"));
             tree::create_dir(&root)?;
-            command.args(["export", "etcd-data-dir", "--bump-revision=0"]).arg(source.join(DATA));
-            command.args(source_wal.flag(&source).map(|flag| flag.replacen("--wal-dir", "--from-wal-dir", 1)));
+            command.args(["export", "etcd-data-dir", "--bump-revision=0"]);
+            if let Some(snapshot) = snapshot {
+                command.arg(&self.snapshots[snapshot].0);
+            } else {
+                command.arg(source.join(DATA));
+                command.args(source_wal.flag(&source).map(|flag| flag.replacen("--wal-dir", "--from-wal-dir", 1)));
+            }
             command.args(self.identity_flags(at, &root, self.members[at].wal));
             self.tool("export", command)?;
             roots.push(root);

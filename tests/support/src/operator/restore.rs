@@ -32,7 +32,7 @@ enum Runbook {
 }
 
 impl Cluster<'_> {
-    fn save_snapshot(&mut self) -> Result<usize> {
+    pub fn save_snapshot(&mut self) -> Result<usize> {
         self.settle()?;
         let (mut command, file) = (self.kelson(), self.new_path("snapshot.db"));
         command.args(["snapshot", "save"]).arg(&file).args(["--endpoints", &self.members[0].client.url()]);
