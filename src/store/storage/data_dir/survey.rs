@@ -161,10 +161,10 @@ impl<'a> Survey<'a> {
         Ok(!is_populated)
     }
 
+    /// Finds the directory's owner, if any: an unfinished operation, etcd or kelson.
     fn classify(&self, purpose: Purpose) -> Result<Contents, Error> {
-        let Paths { root, member, .. } = self.paths;
         if self.is_restoring()? && !(purpose == Purpose::Salvage && self.has_state) {
-            return Err(Error::Restoring(root.clone()));
+            return Err(Error::Restoring(self.paths.root.clone()));
         }
         if self.is_importing() {
             return Ok(Contents::Etcd);
@@ -176,18 +176,28 @@ impl<'a> Survey<'a> {
         // Without a WAL or state, leftover metadata files protect no data.
         let has_data = self.has_state || self.has_wal() && self.has_member() || has_segment(&self.unused_wal);
         if !has_data && !self.etcd.wals.is_empty() {
-            return match &self.etcd.guard {
-                // A rollback has replaced `member/`, and left the import's WAL in `--wal-dir`.
-                None if self.wal.iter().any(|name| name == WAL_OF_IMPORT) => Ok(Contents::Etcd),
-                _ if self.has_wal() => Err(self.orphan_wal()),
-                Some(guard) => Err(Error::Superseded { member: member.clone(), guard: guard.clone() }),
-                None => Ok(Contents::Etcd),
-            };
+            self.check_importable().map(|()| Contents::Etcd)
+        } else if has_data || self.has_member() || self.has_wal() && self.has_state_dir {
+            self.check_member(purpose).map(|()| Contents::Member)
+        } else {
+            self.check_empty().map(|()| Contents::Empty)
         }
-        if self.has_member() || has_data || self.has_wal() && self.has_state_dir {
-            self.check_member(purpose)?;
-            return Ok(Contents::Member);
+    }
+
+    /// Checks that etcd's files are the newest data, in a directory without data of kelson's.
+    fn check_importable(&self) -> Result<(), Error> {
+        match &self.etcd.guard {
+            // A rollback has replaced `member/`, and left the import's WAL in `--wal-dir`.
+            None if self.wal.iter().any(|name| name == WAL_OF_IMPORT) => Ok(()),
+            _ if self.has_wal() => Err(self.orphan_wal()),
+            Some(guard) => Err(Error::Superseded { member: self.paths.member.clone(), guard: guard.clone() }),
+            None => Ok(()),
         }
+    }
+
+    /// Checks that a directory without a member of kelson or etcd has no part of one either.
+    fn check_empty(&self) -> Result<(), Error> {
+        let Paths { root, member, .. } = self.paths;
         if self.has_wal() {
             return Err(self.orphan_wal());
         }
@@ -209,8 +219,7 @@ impl<'a> Survey<'a> {
         if let Some(name) = list(self.disk, &snap)?.iter().find(|name| name.ends_with(".snap.db")) {
             return Err(Error::Superseded { member: member.clone(), guard: snap.join(name) });
         }
-        self.labels.check_member(self.paths)?;
-        Ok(Contents::Empty)
+        self.labels.check_member(self.paths)
     }
 
     /// Returns true if a kelson member was created here, even if little of it remains.
