@@ -14,6 +14,7 @@ mod memory_report;
 mod pause;
 mod preflight;
 mod rejoin;
+pub(crate) mod replica_member;
 mod start;
 mod status;
 mod storage_guard;

@@ -31,6 +31,12 @@ impl StorageGuard {
         };
         Self { writers, data_dir }
     }
+
+    /// Blocks until nothing writes to the files any more.
+    pub(crate) fn stop_writers(&self) {
+        self.writers.snapshots.stop();
+        self.writers.stop();
+    }
 }
 
 /// Components that write files from their own threads or the blocking pool, and so outlive the

@@ -2,9 +2,9 @@
 //! later revision. `kelson migrate` drives it and handles the network side. A member can start on
 //! the directory only after [`Standby::finish`].
 //!
-//! Revisions are never set explicitly. Applying the same changes in the same order yields the same
-//! revisions and versions, and each revision is checked against the source. The directory holds an
-//! ordinary snapshot and WAL, so after a crash replication resumes at the end of the WAL.
+//! A [`ReplicaMember`] writes the files, so they are those of any member, and after a crash
+//! replication resumes at the end of the WAL. Revisions are never set explicitly: the same changes
+//! in the same order yield the same revisions and versions.
 
 mod member_flags;
 
@@ -13,28 +13,23 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use bytes::BytesMut;
 use pb::request_op::Request;
 
 pub use self::member_flags::GivenFlags;
 use kelson_base::config::{Config, Url};
 use kelson_base::proto::{Record, etcdserverpb as pb, mvccpb};
 use kelson_store::persist::applied_state::AppliedState;
-use kelson_store::persist::flush::spill;
-use kelson_store::persist::raft_types::{Entry, Payload, Proposal, log_id};
-use kelson_store::persist::replay;
-use kelson_store::persist::snapshot::{Snapshots, StateView};
-use kelson_store::state::auth::Caller;
+use kelson_store::persist::snapshot::StateView;
 use kelson_store::state::{Command, Meta, ResponseMode, Store};
 use kelson_store::storage::data_dir::{self, DataDir};
 use kelson_store::storage::fs::{self, Disk, OpenMode, RealDisk, encrypted};
-use kelson_store::storage::wal::Wal;
 
 use self::member_flags::MemberFlags;
-use crate::bootstrap::recover::{self, MemberStorage};
+use crate::bootstrap::recover;
 use crate::bootstrap::restore::{self, LogSuffix, Source};
 use crate::bootstrap::{Error, identity};
-use crate::raft::log_store;
+use crate::embed::replica_member::ReplicaMember;
+use crate::raft::Identity;
 
 /// Stores the ID of the source cluster.
 const SOURCE_FILE: &str = "follows";
@@ -44,14 +39,8 @@ const PROGRESS_FILE: &str = "standby.prom";
 const REVISION_METRIC: &str = "kelson_standby_revision";
 const SOURCE_REVISION_METRIC: &str = "kelson_standby_source_revision";
 const LAST_CONTACT_METRIC: &str = "kelson_standby_heard_timestamp_seconds";
-/// A snapshot is taken when the WAL exceeds both this size and the size of the state.
-const WAL_BYTES_MAX: u64 = 256 << 20;
-/// A log entry is closed after the revision that brings it to this size. A joining member receives
-/// each entry in one size-limited message, and an unsynced watch delivers a thousand revisions at
-/// once.
-const ENTRY_TARGET_BYTES: usize = 4 << 20;
-/// Keys visited per lock acquisition during compaction.
-const COMPACTION_BATCH_KEYS: usize = 10_000;
+/// The most commands that are proposed together.
+const COMMANDS_MAX: usize = 1000;
 
 /// The last known position of the source cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,19 +54,14 @@ pub struct SourceProgress {
 /// A standby data directory, locked until this value is dropped.
 pub struct Standby {
     config: Config,
-    dir: DataDir,
-    /// `None` before the first snapshot.
+    /// `None` before the first snapshot. It must stop before `dir` is unlocked.
     state: Option<State>,
+    dir: DataDir,
 }
 
 struct State {
     source: u64,
-    store: Arc<Store>,
-    applied_state: AppliedState,
-    wal: Arc<Wal>,
-    snapshots: Snapshots,
-    /// Commands that are applied but not yet in the WAL.
-    pending: Option<BytesMut>,
+    member: ReplicaMember,
 }
 
 impl Standby {
@@ -106,7 +90,8 @@ impl Standby {
         };
         let mut dir = dir.unlock(&config.encryption)?;
         let state = if dir.is_new() { None } else { Some(State::open(config, &mut dir)?) };
-        let recorded = MemberFlags::load_or_record(&dir, config, state.as_ref().map(|state| &state.applied_state))?;
+        let applied_state = state.as_ref().map(|state| state.member.state_view().applied_state);
+        let recorded = MemberFlags::load_or_record(&dir, config, applied_state.as_ref())?;
         let mut standby = Self { config: recorded.complete(config, given)?, dir, state };
         standby.apply_flags(&recorded, given)?;
         // Resume an interrupted snapshot installation from the local file, because the source may
@@ -171,19 +156,16 @@ impl Standby {
 
     /// Rewrites the whole state, for a change that no command can make.
     fn rewrite(&mut self, bump_revision: u64, edit: impl FnOnce(&mut Meta)) -> Result<(), Error> {
-        self.commit()?;
-        let state = self.state.as_ref().ok_or_else(|| recovery_error("there is no snapshot yet"))?;
-        let source = state.source;
-        let mut meta = state.store.meta();
-        edit(&mut meta);
-        let snapshot = StateView { applied_state: state.applied_state.clone(), meta, view: state.store.view() };
+        let state = self.installed()?;
+        let (source, mut snapshot) = (state.source, state.member.state_view());
+        edit(&mut snapshot.meta);
         snapshot.write(&self.snapshot_disk(), &self.snapshot_path()).map_err(recovery_error)?;
         drop(snapshot);
         self.install(source, bump_revision)
     }
 
     fn install(&mut self, source: u64, bump_revision: u64) -> Result<(), Error> {
-        // Stop the WAL thread before its files are deleted.
+        // Stop the member before its files are deleted.
         self.state = None;
         let path = self.snapshot_path();
         let from = Source { file: path.clone(), bump_revision: Some(bump_revision), ..Source::default() };
@@ -216,7 +198,7 @@ impl Standby {
 
     /// Returns the replicated state, or `None` before the first snapshot.
     pub fn state(&self) -> Option<&Store> {
-        self.state.as_ref().map(|state| &*state.store)
+        self.state.as_ref().map(|state| state.member.store())
     }
 
     /// Returns the ID of the source cluster.
@@ -267,39 +249,28 @@ impl Standby {
         leases.filter(|&id| id != 0 && self.state().is_some_and(|store| store.lease_ttl(id).is_none())).collect()
     }
 
-    /// Applies `events`, which must be complete revisions in order. They are durable after
-    /// [`Standby::commit`].
+    /// Durably applies `events`, which must be complete revisions in order. Blocks.
     ///
     /// # Errors
-    /// Fails if a revision is missing or differs from the source. The standby data is then
-    /// unusable.
-    pub fn apply_events(&mut self, events: Vec<mvccpb::Event>) -> Result<(), Error> {
-        let mut events = events.into_iter().peekable();
-        while let Some(revision) = events.peek().map(revision_of) {
-            let mut ops = Vec::new();
-            while let Some(event) = events.next_if(|event| revision_of(event) == revision) {
-                ops.push(pb::RequestOp { request: Some(request_for(&event)) });
-            }
-            let local_revision = self.apply(Command::Txn(pb::TxnRequest { success: ops, ..Default::default() }))?;
-            if local_revision != revision {
-                return Err(recovery_error(format!(
-                    "source revision {revision} was applied as revision {local_revision}"
-                )));
-            }
-            let pending = self.state.as_ref().and_then(|state| state.pending.as_ref());
-            if pending.is_some_and(|pending| pending.len() >= ENTRY_TARGET_BYTES) {
-                self.commit()?;
-            }
-        }
-        Ok(())
+    /// Fails on an I/O error, or if a revision is missing or does not apply.
+    pub fn apply_events(&self, events: &[mvccpb::Event]) -> Result<(), Error> {
+        let revisions: Vec<_> = events.chunk_by(|a, b| revision_of(a) == revision_of(b)).collect();
+        self.replicate(|store| {
+            let applied = store.revision();
+            let missing = revisions.iter().skip_while(|events| revision_of(&events[0]) <= applied);
+            missing.take(COMMANDS_MAX).map(|events| (revision_of(&events[0]) - 1, transaction_for(events))).collect()
+        })
     }
 
-    /// Grants a lease.
+    /// Grants those of the leases in `ttls` that are missing. Blocks.
     ///
     /// # Errors
     /// See [`Standby::apply_events`].
-    pub fn grant(&mut self, id: i64, ttl: i64) -> Result<(), Error> {
-        self.apply(Command::LeaseGrant(pb::LeaseGrantRequest { id, ttl })).map(|_| ())
+    pub fn grant(&self, ttls: &BTreeMap<i64, i64>) -> Result<(), Error> {
+        self.replicate(|store| {
+            let missing = ttls.iter().filter(|(id, _)| store.lease_ttl(**id).is_none()).take(COMMANDS_MAX);
+            missing.map(|(&id, &ttl)| (0, Command::LeaseGrant(pb::LeaseGrantRequest { id, ttl }))).collect()
+        })
     }
 
     /// Grants missing leases and matches all TTLs to the source. `ttls` maps lease IDs to TTLs.
@@ -311,16 +282,10 @@ impl Standby {
     /// # Errors
     /// See [`Standby::apply_events`].
     pub fn sync_lease_ttls(&mut self, ttls: &BTreeMap<i64, i64>) -> Result<(), Error> {
-        let mut changed_ttls = BTreeMap::new();
-        for (&id, &ttl) in ttls {
-            match self.state().and_then(|store| store.lease_ttl(id)) {
-                None => self.grant(id, ttl)?,
-                Some(local_ttl) if local_ttl == ttl => {}
-                Some(_) => {
-                    changed_ttls.insert(id, ttl);
-                }
-            }
-        }
+        self.grant(ttls)?;
+        let store = self.installed()?.member.store();
+        let mut changed_ttls = ttls.clone();
+        changed_ttls.retain(|id, ttl| store.lease_ttl(*id) != Some(*ttl));
         if changed_ttls.is_empty() {
             return Ok(());
         }
@@ -339,72 +304,38 @@ impl Standby {
     ///
     /// # Errors
     /// See [`Standby::apply_events`].
-    pub fn retain_leases(&mut self, live_ids: &BTreeSet<i64>) -> Result<(), Error> {
-        let Some(store) = self.state() else { return Ok(()) };
-        let is_obsolete = |id: &i64| !live_ids.contains(id) && store.lease_key_count(*id) == 0;
-        let obsolete: Vec<i64> = store.leases().into_iter().map(|(id, _)| id).filter(is_obsolete).collect();
-        obsolete
-            .into_iter()
-            .try_for_each(|id| self.apply(Command::LeaseRevoke(pb::LeaseRevokeRequest { id })).map(|_| ()))
+    pub fn retain_leases(&self, live_ids: &BTreeSet<i64>) -> Result<(), Error> {
+        self.replicate(|store| {
+            let is_obsolete = |id: &i64| !live_ids.contains(id) && store.lease_key_count(*id) == 0;
+            let obsolete = store.leases().into_iter().map(|(id, _)| id).filter(is_obsolete).take(COMMANDS_MAX);
+            // A request that is repeated later must not delete the keys that the lease has by then.
+            obsolete.map(|id| (store.revision(), Command::LeaseRevoke(pb::LeaseRevokeRequest { id }))).collect()
+        })
     }
 
-    /// Durably discards the history before `revision`, unless that has been done.
+    /// Durably discards the history before `revision`, unless that has been done. Blocks.
     ///
     /// # Errors
     /// See [`Standby::apply_events`].
-    pub fn compact(&mut self, revision: i64) -> Result<(), Error> {
-        if self.state().is_some_and(|store| store.compact_revision() < revision) {
-            self.apply(Command::Compact(pb::CompactionRequest { revision, physical: false }))?;
-        }
-        let store = self.state().ok_or_else(|| recovery_error("there is no snapshot yet"))?;
-        while !store.compact_slice(store.revision(), COMPACTION_BATCH_KEYS).done {}
-        self.commit()
+    pub fn compact(&self, revision: i64) -> Result<(), Error> {
+        let compact = (0, Command::Compact(pb::CompactionRequest { revision, physical: false }));
+        self.replicate(|store| (store.compact_revision() < revision).then(|| compact.clone()).into_iter().collect())
     }
 
-    fn apply(&mut self, command: Command) -> Result<i64, Error> {
-        let state = self.state.as_mut().ok_or_else(|| recovery_error("there is no snapshot yet"))?;
-        // The source has already authorized the change.
-        let command = Command::WithCaller(Box::new((Caller::Cluster, command)));
-        let (applied, _) = state.store.apply_with_mode(&command, ResponseMode::StatusOnly);
-        applied.response.map_err(|error| {
-            recovery_error(format!("cannot apply the source's change after revision {}: {error}", applied.revision))
-        })?;
-        let pending = state.pending.get_or_insert_with(|| {
-            let mut pending = BytesMut::new();
-            Proposal::begin(state.source, &mut pending);
-            Command::begin_batch(&mut pending);
-            pending
-        });
-        command.encode(pending);
-        Ok(applied.revision)
+    fn replicate(&self, missing: impl Fn(&Store) -> Vec<(i64, Command)>) -> Result<(), Error> {
+        self.installed()?.member.replicate(missing).map_err(recovery_error)
     }
 
-    /// Durably appends the pending commands to the WAL.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
-    pub fn commit(&mut self) -> Result<(), Error> {
-        let member_id = self.config.member_id();
-        let Some(state) = &mut self.state else { return Ok(()) };
-        let Some(pending) = state.pending.take() else { return Ok(()) };
-        let last = state.applied_state.log_id.ok_or_else(|| recovery_error("the snapshot has no applied entry"))?;
-        let index = last.index + 1;
-        let entry = Entry {
-            log_id: log_id(last.leader_id.term, index),
-            payload: Payload::Normal(Proposal::finish(pending, index)),
-        };
-        state.applied_state.advance(&entry);
-        log_store::append(&state.wal, vec![entry])?;
-        state.maybe_compact_wal(member_id)
+    fn installed(&self) -> Result<&State, Error> {
+        self.state.as_ref().ok_or_else(|| recovery_error("there is no snapshot yet"))
     }
 
-    /// Commits, marks the directory as ready for a member and returns the latest revision. Blocks.
+    /// Marks the directory as ready for a member. Blocks.
     ///
     /// # Errors
     /// Fails if no snapshot was installed, or on an I/O error.
-    pub fn finish(mut self) -> Result<i64, Error> {
-        self.commit()?;
-        let revision = self.state.take().ok_or_else(|| recovery_error("there is no snapshot yet"))?.store.revision();
+    pub fn finish(mut self) -> Result<(), Error> {
+        self.state.take().ok_or_else(|| recovery_error("there is no snapshot yet"))?.member.finish()?;
         self.dir.finish_restore()?;
         // A member does not need these files. A snapshot remains only after an interruption.
         let [source_path, flags_path] = [SOURCE_FILE, member_flags::FILE].map(|name| self.dir.root().join(name));
@@ -414,31 +345,18 @@ impl Standby {
                 self.dir.disk().remove(&leftover)?;
             }
         }
-        Ok(revision)
+        Ok(())
     }
 }
 
 impl State {
-    /// Flushes the state, and purges the WAL once it has grown large.
-    fn maybe_compact_wal(&mut self, member_id: u64) -> Result<(), Error> {
-        spill(&self.store, self.snapshots.dir())?;
-        if let Some(last) = self.applied_state.log_id.filter(|_| self.wal.sizes().entry_bytes > WAL_BYTES_MAX) {
-            self.snapshots.save(&self.store, self.applied_state.clone())?;
-            log_store::start_log_after(&self.wal, member_id, last, last.leader_id.term)?;
-        }
-        Ok(())
-    }
-
     fn open(config: &Config, dir: &mut DataDir) -> Result<Self, Error> {
         // Without a source file, this is an ordinary restore that was interrupted at its last step.
         let source = read_source_id(dir)?.ok_or_else(|| data_dir::Error::Restoring(dir.root().to_owned()))?;
-        let MemberStorage { wal, store, mut applied_state, snapshots, .. } = recover::open_for_tool(config, dir)?;
-        // Fail on a full disk instead of waiting. The caller reports the error, and the next run
-        // resumes.
-        wal.stop_waiting_for_space();
-
-        replay::wal(&wal, &store, &mut applied_state, snapshots.dir())?;
-        Ok(Self { source, store, applied_state, wal, snapshots, pending: None })
+        // A new snapshot stops this member, and starts another in the same directory.
+        let storage = dir.with_separate_gate(|dir| recover::open_for_tool(config, dir))?;
+        let (member_id, cluster_id) = identity::load_ids(dir)?.ok_or_else(|| recovery_error("the IDs are missing"))?;
+        Ok(Self { source, member: ReplicaMember::start(config, Identity::new(member_id, cluster_id), storage)? })
     }
 }
 
@@ -459,6 +377,12 @@ fn recovery_error(reason: impl std::fmt::Display) -> Error {
 
 fn revision_of(event: &mvccpb::Event) -> i64 {
     event.kv.as_ref().map_or(0, Record::mod_revision)
+}
+
+/// Returns the command that reproduces the `events` of one revision.
+fn transaction_for(events: &[mvccpb::Event]) -> Command {
+    let success = events.iter().map(|event| pb::RequestOp { request: Some(request_for(event)) }).collect();
+    Command::Txn(pb::TxnRequest { success, ..Default::default() })
 }
 
 /// Returns the request that reproduces `event`.
@@ -482,26 +406,50 @@ fn request_for(event: &mvccpb::Event) -> Request {
 mod tests {
     use super::*;
     use kelson_base::proto::Put;
+    use kelson_store::persist::raft_types::log_id;
 
-    /// An oversized entry would keep members from joining until the next snapshot.
-    #[test]
-    fn large_event_batch_is_split_into_entries() {
-        let dir = tempfile::tempdir().unwrap();
-        let config = Config { data_dir: Some(dir.path().join("m")), ..Config::default() };
-        let mut standby = Standby::open(&config, GivenFlags::default()).unwrap();
+    fn empty_standby(config: &Config) -> Standby {
+        let mut standby = Standby::open(config, GivenFlags::default()).unwrap();
         let applied_state = AppliedState { log_id: Some(log_id(1, 7)), ..AppliedState::default() };
         let store = Store::new();
         let state = StateView { applied_state, meta: store.meta(), view: store.view() };
         state.write(&standby.snapshot_disk(), &standby.snapshot_path()).unwrap();
         standby.install_snapshot(9).unwrap();
-        let value = vec![0_u8; 1 << 20];
-        let put = |mod_revision| {
-            let record = Record::put(Put { key: b"k", value: &value, mod_revision, ..Put::default() });
-            mvccpb::Event { kv: Some(record), ..Default::default() }
-        };
-        standby.apply_events((2..12).map(put).collect()).unwrap();
-        standby.commit().unwrap();
-        let last = standby.state.as_ref().and_then(|state| state.applied_state.log_id).unwrap();
-        assert_eq!((standby.state().unwrap().revision(), last.index), (11, 10));
+        standby
+    }
+
+    fn put(key: &str, mod_revision: i64) -> mvccpb::Event {
+        let record = Record::put(Put { key: key.as_bytes(), value: b"v", mod_revision, ..Put::default() });
+        mvccpb::Event { kv: Some(record), ..Default::default() }
+    }
+
+    /// The batcher lets cheap commands overtake expensive ones.
+    #[test]
+    fn revisions_of_mixed_sizes_keep_their_order_and_survive_a_crash() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = Config { data_dir: Some(dir.path().join("m")), ..Config::default() };
+        let keys = |revision| if revision % 5 == 0 { 400 } else { 1 };
+        let revision = |revision| (0..keys(revision)).map(move |n| put(&format!("{revision}/{n}"), revision));
+        let events: Vec<_> = (2..=40).flat_map(revision).collect();
+        empty_standby(&config).apply_events(&events).unwrap();
+
+        let standby = Standby::open(&config, GivenFlags::default()).unwrap();
+        let records = standby.state().unwrap().view().records();
+        assert_eq!(records.len(), events.len());
+        for ((_, _, record), event) in records.iter().zip(&events) {
+            assert_eq!((record.key(), record.mod_revision()), (event.kv.as_ref().unwrap().key(), revision_of(event)));
+        }
+    }
+
+    #[test]
+    fn a_gap_or_a_change_without_effect_is_an_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let standby = empty_standby(&Config { data_dir: Some(dir.path().join("m")), ..Config::default() });
+        let delete = mvccpb::Event { r#type: mvccpb::event::EventType::Delete.into(), ..put("missing", 2) };
+        for events in [[put("a", 3), put("a", 4)], [delete, put("a", 3)]] {
+            let error = standby.apply_events(&events).unwrap_err().to_string();
+            assert!(error.contains("cannot apply the source's change after revision 1"), "{error}");
+            assert_eq!(standby.state().unwrap().revision(), 1);
+        }
     }
 }

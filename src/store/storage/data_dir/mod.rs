@@ -516,6 +516,15 @@ impl DataDir {
         &self.write_gate
     }
 
+    /// Gives the files that `open` opens a gate of their own, so that the directory stays writable
+    /// after they have been closed.
+    pub fn with_separate_gate<T>(&mut self, open: impl FnOnce(&mut Self) -> T) -> T {
+        let own_gate = std::mem::take(&mut self.write_gate);
+        let opened = open(self);
+        self.write_gate = own_gate;
+        opened
+    }
+
     /// The disk that holds the directory. It refuses changes once the directory has been moved or replaced.
     pub fn disk(&self) -> &Arc<dyn Disk> {
         &self.disk

@@ -198,11 +198,9 @@ impl Target for Directory {
     async fn apply(&mut self, source: &Connection, events: Vec<mvccpb::Event>) -> Result<()> {
         let missing = self.standby.missing_leases(&events);
         let ttls = source.granted_ttls(missing.iter().copied()).await?;
-        for id in missing {
-            self.standby.grant(id, ttls.get(&id).copied().unwrap_or(ENDED_LEASE_TTL_SECONDS))?;
-        }
-        self.standby.apply_events(events)?;
-        Ok(self.standby.commit()?)
+        let ttl = |id| ttls.get(&id).copied().unwrap_or(ENDED_LEASE_TTL_SECONDS);
+        self.standby.grant(&missing.into_iter().map(|id| (id, ttl(id))).collect())?;
+        Ok(self.standby.apply_events(&events)?)
     }
 
     async fn compact(&mut self, revision: i64) -> Result<()> {
@@ -215,7 +213,6 @@ impl Target for Directory {
         let ttls = source.granted_ttls(unknown).await?;
         self.standby.sync_lease_ttls(&ttls)?;
         self.standby.retain_leases(&ids)?;
-        self.standby.commit()?;
         if check.is_final() && self.store().lease_count() != ids.len() {
             return Err(Error::NeedsSnapshot("the copy's leases differ from the source's".to_owned()));
         }
