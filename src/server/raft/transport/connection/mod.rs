@@ -1,9 +1,9 @@
 //! A connection to a peer: a minimal gRPC client built directly on `h2`. Each `Peer` has three of
 //! these.
 //!
-//! Nearly every client read and write causes peer messages of a few dozen bytes. The layers of a
-//! general-purpose client, with their own queue and task, cost more than such a message. This
-//! client has none, and looks the same to the server.
+//! tonic's channel would cost only about 4 % more CPU per write, but it hides two parts of `h2`:
+//! the budget for late frames ([`LATE_FRAME_BYTES_MAX`]), and the pings, with which `liveness`
+//! tells a slow link from a dead one. This client looks the same to the server.
 
 mod liveness;
 mod mux;
