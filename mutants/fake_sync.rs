@@ -9,7 +9,7 @@ use kelson_base::mutants::{Mutant, planted};
 use kelson_store::storage::fs::{Disk, File, Kind, Lock, OpenMode, Space};
 
 /// Wraps the WAL's disk and applies the enabled fsync mutant, if any.
-pub struct FakeSyncDisk(pub Arc<dyn Disk>);
+pub(crate) struct FakeSyncDisk(pub Arc<dyn Disk>);
 
 struct FakeSyncFile(Arc<dyn File>);
 

@@ -1,5 +1,5 @@
 //! kelson is a replicated key-value store that implements etcd's v3 API. This crate runs its
-//! members inside your application or your tests. It needs a [tokio] runtime.
+//! members inside your application or your tests. It needs a [tokio](https://docs.rs/tokio) runtime.
 //!
 //! # In an application
 //!
@@ -40,7 +40,7 @@
 //! | Change settings, open ports or form a cluster | [`Config::embedded`], [`Server::start`] |
 //! | Follow the member's role, leader and readiness | [`Server::status`], [`Server::subscribe`] |
 //! | Handle a failed disk or a corrupt file | [`Server::failed`] |
-//! | See the member's log | Install a [tracing] subscriber |
+//! | See the member's log | Install a [tracing](https://docs.rs/tracing) subscriber |
 //!
 //! A single member keeps one copy of its data, so take backups. The library runs no other program,
 //! except `sync` if it must read a checkpoint left by the binary or by an earlier release.

@@ -173,7 +173,7 @@ pub fn needs_new_id(node: &Node, identity: &Identity) -> bool {
     (node.was_removed() || node.is_rolled_back()) && !node.has_diverged() && !is_restored
 }
 
-/// Returns the mount points for the member's [`Profile`](crate::autopilot::Profile).
+/// Returns the mount points for the member's `autopilot::profile`.
 pub fn mounts(config: &Config, disk: Arc<dyn Disk>) -> BTreeMap<String, String> {
     lifecycle(config, disk).map(|dir| dir.volumes().mounts()).unwrap_or_default()
 }

@@ -6,7 +6,7 @@
 //!
 //! | sled behaviour | Workaround |
 //! |---|---|
-//! | The flusher thread aborts the process on error | No flusher; [`write`] flushes once |
+//! | The flusher thread aborts the process on error | No flusher; [`write()`] flushes once |
 //! | After a failed flush, a flush or drop hangs | After any error the handle is leaked |
 //! | Corrupt pages cause panics, deadlocks or endless loops | The caller stops waiting after a timeout |
 //! | A metadata snapshot without a log is deleted | An empty log is created first |
@@ -76,7 +76,7 @@ pub fn write(dir: &Path, entries: Vec<Entry>, timeout: Duration) -> io::Result<(
 /// Returns all entries of the small database in `dir`, in key order. Blocks.
 ///
 /// # Errors
-/// See [`write`].
+/// See [`write()`].
 pub fn read(dir: &Path, timeout: Duration) -> io::Result<Vec<Entry>> {
     supervise(dir, timeout, |dir, has_progressed| {
         let mut entries = Vec::new();
