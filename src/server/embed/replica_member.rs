@@ -24,6 +24,7 @@ use super::{raft_options, random_u64};
 use crate::bootstrap::recover::MemberStorage;
 use crate::maintenance;
 use crate::net::io_threads::RuntimeThread;
+use crate::raft::batcher::LIGHT_WORK_MAX;
 use crate::raft::transport::{Dial, DialFuture};
 use crate::raft::{self, Identity, Node, NodeParts};
 
@@ -102,10 +103,25 @@ impl ReplicaMember {
         StateView { applied_state, meta: self.store().meta(), view: self.store().view() }
     }
 
+    #[cfg(test)]
+    pub(crate) fn wal_bytes(&self) -> u64 {
+        self.node.storage().wal.sizes().entry_bytes
+    }
+
+    /// Returns true if other commands may overtake `command`, because it is expensive.
+    pub(crate) fn is_heavy(&self, command: &Command) -> bool {
+        self.store().estimate_cost(command) > LIGHT_WORK_MAX
+    }
+
     /// Proposes the commands that `missing` finds missing from the store, until there are none.
     /// They may be reordered or repeated, so each comes with the only revision at which it may
     /// take effect, or 0 if that does not matter.
     pub(crate) fn replicate(&self, missing: impl Fn(&Store) -> Vec<(i64, Command)>) -> io::Result<()> {
+        // No alarm holds back the writes, so the unflushed history would grow without a limit.
+        let flusher = &self.node.storage().flusher;
+        if let Some(error) = flusher.last_error().filter(|_| flusher.failures().flush_lacks_space()) {
+            return Err(io::Error::new(io::ErrorKind::StorageFull, error));
+        }
         self.propose_until_done(|store| {
             let wrap = |(revision, command): (i64, Command)| {
                 Command::WithCaller(Box::new((Caller::Replicator { at_revision: revision.unsigned_abs() }, command)))

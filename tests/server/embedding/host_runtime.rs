@@ -77,7 +77,10 @@ async fn scoped_subscriber_gets_the_events_of_all_threads_and_no_openraft_warnin
     until("the quorum is lost", async || !leader.status().is_ready).await;
     leader.shutdown().await;
     let log = fs::read_to_string(path).unwrap();
-    assert!([" raft kelson_server::", "loaded state", "closed etcd server"].iter().all(|text| log.contains(text)), "{log}");
+    assert!(
+        [" raft kelson_server::", "loaded state", "closed etcd server"].iter().all(|text| log.contains(text)),
+        "{log}"
+    );
     assert!(!log.contains(" openraft::"), "{log}");
 }
 

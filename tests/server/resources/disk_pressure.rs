@@ -3,10 +3,12 @@
 use std::fs;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use kelson_base::proto::etcdserverpb as pb;
 use rustix::process::Signal;
 use test_support::bucket_server::BucketServer;
+use test_support::command::{ChildGuard, spawn};
 use test_support::member::{Member, start_all};
 use test_support::namespaces::can_mount;
 use test_support::wait::until;
@@ -184,6 +186,29 @@ async fn keys_without_values_fill_the_disk_and_can_all_be_deleted() {
     write(&member, 0..KEYS / 4).await;
     let after_first_write = pb::RangeRequest { revision: revision + 1, ..range("0", "2") };
     assert_eq!(member.client().kv(0).range(after_first_write).await.unwrap().into_inner().count, 1);
+}
+
+/// The WAL has space, and would take every write that the data files cannot.
+#[tokio::test]
+async fn standby_stops_if_only_its_data_disk_is_full() {
+    if !can_mount() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let source = Member::new(KELSON, dir.path(), "source").started().await;
+    let script = format!(
+        "mkdir small; mount -t tmpfs -o size=4m none small; \
+         exec '{KELSON}' migrate --standby --from={} --data-dir=small/data --wal-dir=wal 2>output",
+        source.client_url
+    );
+    let mut standby =
+        ChildGuard(spawn(Command::new("unshare").args(["--mount", "sh", "-ec", &script]).current_dir(&dir)));
+    let output = || fs::read_to_string(dir.path().join("output")).unwrap_or_default();
+    until("the standby has caught up", async || output().contains("0 behind")).await;
+    // This is enough to start a flush.
+    write(&source, 0..200).await;
+    until("the standby reports it", async || output().contains("No space left on device")).await;
+    assert_eq!(standby.0.wait().unwrap().code(), Some(1));
 }
 
 /// The follower restarts itself, although an upgrade has removed its binary.

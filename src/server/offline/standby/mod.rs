@@ -31,8 +31,10 @@ use crate::bootstrap::{Error, identity};
 use crate::embed::replica_member::ReplicaMember;
 use crate::raft::Identity;
 
-/// Stores the ID of the source cluster.
+/// Stores the ID of the source cluster in hexadecimal, after [`SOURCE_PREFIX`] since format 2.
 const SOURCE_FILE: &str = "follows";
+/// Keeps out the releases that would finish the directory without ending replica mode.
+const SOURCE_PREFIX: &str = "2 ";
 /// Stores replication progress in Prometheus text format. It also shows how much data is missing if
 /// the source is lost.
 const PROGRESS_FILE: &str = "standby.prom";
@@ -170,7 +172,7 @@ impl Standby {
         let path = self.snapshot_path();
         let from = Source { file: path.clone(), bump_revision: Some(bump_revision), ..Source::default() };
         let (store, applied, _) = restore::read_file(&self.config, &from).map_err(recovery_error)?;
-        fs::replace(&**self.dir.disk(), &self.dir.root().join(SOURCE_FILE), format!("{source:x}\n").as_bytes())?;
+        write_source_id(&self.dir, source)?;
         self.dir.clear()?;
         // Only now, so that the file never contradicts an installed state.
         MemberFlags::of(&self.config).save(&self.dir)?;
@@ -254,11 +256,13 @@ impl Standby {
     /// # Errors
     /// Fails on an I/O error, or if a revision is missing or does not apply.
     pub fn apply_events(&self, events: &[mvccpb::Event]) -> Result<(), Error> {
-        let revisions: Vec<_> = events.chunk_by(|a, b| revision_of(a) == revision_of(b)).collect();
-        self.replicate(|store| {
-            let applied = store.revision();
-            let missing = revisions.iter().skip_while(|events| revision_of(&events[0]) <= applied);
-            missing.take(COMMANDS_MAX).map(|events| (revision_of(&events[0]) - 1, transaction_for(events))).collect()
+        let member = &self.installed()?.member;
+        let revisions = events.chunk_by(|a, b| revision_of(a) == revision_of(b));
+        let commands: Vec<_> = revisions.map(|events| (revision_of(&events[0]) - 1, transaction_for(events))).collect();
+        // A revision that overtakes another is logged in vain, so only those of one kind go together.
+        let kinds = commands.chunk_by(|(_, a), (_, b)| member.is_heavy(a) == member.is_heavy(b));
+        kinds.flat_map(|commands| commands.chunks(COMMANDS_MAX)).try_for_each(|commands| {
+            self.replicate(|store| commands[commands.partition_point(|(at, _)| *at < store.revision())..].to_vec())
         })
     }
 
@@ -355,6 +359,7 @@ impl State {
         let source = read_source_id(dir)?.ok_or_else(|| data_dir::Error::Restoring(dir.root().to_owned()))?;
         // A new snapshot stops this member, and starts another in the same directory.
         let storage = dir.with_separate_gate(|dir| recover::open_for_tool(config, dir))?;
+        write_source_id(dir, source)?;
         let (member_id, cluster_id) = identity::load_ids(dir)?.ok_or_else(|| recovery_error("the IDs are missing"))?;
         Ok(Self { source, member: ReplicaMember::start(config, Identity::new(member_id, cluster_id), storage)? })
     }
@@ -367,8 +372,13 @@ fn read_source_id(dir: &DataDir) -> Result<Option<u64>, Error> {
         return Ok(None);
     }
     let text = fs::read(&**dir.disk(), &path)?;
-    let source = std::str::from_utf8(&text).ok().and_then(|text| u64::from_str_radix(text.trim(), 16).ok());
+    let digits = std::str::from_utf8(&text).ok().map(|text| text.strip_prefix(SOURCE_PREFIX).unwrap_or(text));
+    let source = digits.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok());
     source.map(Some).ok_or_else(|| recovery_error(format!("{} does not contain a cluster ID", path.display())))
+}
+
+fn write_source_id(dir: &DataDir, source: u64) -> io::Result<()> {
+    fs::replace(&**dir.disk(), &dir.root().join(SOURCE_FILE), format!("{SOURCE_PREFIX}{source:x}\n").as_bytes())
 }
 
 fn recovery_error(reason: impl std::fmt::Display) -> Error {
@@ -431,13 +441,30 @@ mod tests {
         let keys = |revision| if revision % 5 == 0 { 400 } else { 1 };
         let revision = |revision| (0..keys(revision)).map(move |n| put(&format!("{revision}/{n}"), revision));
         let events: Vec<_> = (2..=40).flat_map(revision).collect();
-        empty_standby(&config).apply_events(&events).unwrap();
+        let standby = empty_standby(&config);
+        standby.apply_events(&events).unwrap();
+        let wal_bytes = standby.installed().unwrap().member.wal_bytes();
+        assert!(wal_bytes < 20 * events.len() as u64, "revisions were proposed twice: {wal_bytes} bytes");
+        drop(standby);
 
         let standby = Standby::open(&config, GivenFlags::default()).unwrap();
         let records = standby.state().unwrap().view().records();
         assert_eq!(records.len(), events.len());
         for ((_, _, record), event) in records.iter().zip(&events) {
             assert_eq!((record.key(), record.mod_revision()), (event.kv.as_ref().unwrap().key(), revision_of(event)));
+        }
+    }
+
+    #[test]
+    fn both_formats_of_the_source_file_open_and_become_format_2() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = Config { data_dir: Some(dir.path().join("m")), ..Config::default() };
+        drop(empty_standby(&config));
+        let path = dir.path().join("m").join(SOURCE_FILE);
+        for fixture in ["cdf818194e3a8c32\n", "2 cdf818194e3a8c32\n"] {
+            std::fs::write(&path, fixture).unwrap();
+            assert_eq!(Standby::open(&config, GivenFlags::default()).unwrap().source(), Some(0xcdf8_1819_4e3a_8c32));
+            assert_eq!(std::fs::read_to_string(&path).unwrap(), "2 cdf818194e3a8c32\n");
         }
     }
 

@@ -56,7 +56,7 @@ const BATCH_COMMANDS_MAX: usize = 4096;
 const BATCH_WORK_MAX: u64 = 5000;
 /// A command with more work than this is heavy. The limit is above the 128 comparisons plus 128
 /// operations that a transaction may have by default.
-const LIGHT_WORK_MAX: u64 = 300;
+pub(crate) const LIGHT_WORK_MAX: u64 = 300;
 /// Maximum pause between two heavy batches.
 const HEAVY_COOLDOWN_MAX: Duration = Duration::from_secs(1);
 /// Maximum commands queued or in flight, above which proposals fail with
