@@ -117,6 +117,9 @@ async fn completely_full_disk_recovers_after_a_delete_and_a_compaction() {
     member.start("", "new");
     member.ready().await;
     write(&member, 0..KEYS).await;
+    // No member can recover if the unflushed puts that survive the compaction exceed what the WAL has
+    // left of the ballast. So these are flushed, and the later ones get the prefix that is deleted.
+    member.client().maintenance(0).defragment(pb::DefragmentRequest {}).await.unwrap();
     let ballast = mounted_data(&member).join("member/state/ballast");
     let ballast_bytes = || fs::metadata(&ballast).map_or(0, |metadata| metadata.len());
     until("the ballast exists", async || ballast_bytes() > 0).await;
@@ -133,10 +136,10 @@ async fn completely_full_disk_recovers_after_a_delete_and_a_compaction() {
         let released_bytes = held_bytes.saturating_sub(ballast_bytes());
         filler.set_len(filler.metadata().unwrap().len().saturating_sub(released_bytes).max(bytes_before)).unwrap();
     };
-    let mut written = KEYS;
+    let mut odd_number = KEYS + 1;
     fill();
-    while try_write(&member, written).await.is_ok() {
-        written += 1;
+    while try_write(&member, odd_number).await.is_ok() {
+        odd_number += 2;
         fill();
     }
     until("the alarm is raised", async || member.log().contains("raising alarm")).await;
