@@ -9,10 +9,12 @@ fn other_versions(ours: &str, theirs: &str) -> Vec<String> {
     differing.map(|lines| format!("jepsen/Cargo.lock: lacks {}", lines.join(", "))).collect()
 }
 
-/// Lists the per-crate settings of the `dev` profile in `ours` that `theirs` lacks.
+/// Lists the per-crate settings of the `dev` profile in `ours` that `theirs` lacks. Only the binary
+/// has an allocator.
 fn missing_overrides(ours: &str, theirs: &str) -> Vec<String> {
     let overrides = ours.split_once("[profile.dev.package]\n").unwrap().1.lines().take_while(|line| !line.is_empty());
-    overrides.filter(|line| !theirs.contains(line)).map(|line| format!("jepsen/Cargo.toml: lacks {line}")).collect()
+    let shared = overrides.filter(|line| !line.starts_with("libmimalloc-sys"));
+    shared.filter(|line| !theirs.contains(line)).map(|line| format!("jepsen/Cargo.toml: lacks {line}")).collect()
 }
 
 #[test]
