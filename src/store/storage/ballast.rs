@@ -24,12 +24,13 @@ pub fn allocated_bytes(dir: &DataFiles) -> u64 {
 pub fn resize(dir: &DataFiles, bytes: u64) -> io::Result<()> {
     let _guard = dir.enter()?;
     let path = path(dir);
+    let held_bytes = allocated_bytes(dir);
+    // `Create` truncates, which would offer the ballast to other programs before it grows.
+    let open = || dir.disk().open(&path, if held_bytes > 0 { OpenMode::Write } else { OpenMode::Create });
     let result = match bytes {
         0 => dir.disk().remove(&path),
-        _ if bytes < allocated_bytes(dir) => {
-            dir.disk().open(&path, OpenMode::Write).and_then(|file| file.set_len(bytes))
-        }
-        _ => dir.disk().open(&path, OpenMode::Create).and_then(|file| file.preallocate(bytes)),
+        _ if bytes < held_bytes => open().and_then(|file| file.set_len(bytes)),
+        _ => open().and_then(|file| file.preallocate(bytes)),
     };
     // Some file systems reuse freed blocks only after a sync.
     result.and_then(|()| dir.disk().sync_dir(parent_of(&path))).map_err(|error| with_path(&path, error))
@@ -42,4 +43,23 @@ pub fn resize(dir: &DataFiles, bytes: u64) -> io::Result<()> {
 pub(crate) fn release_if_short(dir: &DataFiles) -> io::Result<()> {
     let is_short = dir.disk().space(dir.path())?.is_some_and(|space| space.free_bytes < allocated_bytes(dir));
     if is_short { resize(dir, 0) } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::storage::data_file::Options;
+    use crate::storage::fs::RealDisk;
+
+    #[test]
+    fn failed_growth_keeps_the_ballast() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = DataFiles::open(Arc::new(RealDisk), root.path().join("data"), Options::default()).unwrap();
+        std::fs::write(path(&dir), [1; 1 << 16]).unwrap();
+        // No file system takes this size.
+        resize(&dir, u64::MAX).unwrap_err();
+        assert_eq!(path(&dir).metadata().unwrap().len(), 1 << 16);
+    }
 }
