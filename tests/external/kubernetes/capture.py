@@ -18,10 +18,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import applications as generate
+from api import Api
 from applications import RANDOM, Json
 from plane import Plane
-
-from api import Api
 
 LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
 AS_KUBELET = "?fieldManager=kubelet"

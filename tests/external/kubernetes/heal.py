@@ -12,10 +12,9 @@ import threading
 import time
 import uuid
 
+from api import Refused
 from plane import Plane
 from scenario import equal, wait_for
-
-from api import Refused
 
 CONFIGMAPS = "/api/v1/namespaces/default/configmaps"
 WRITES_BETWEEN_WIPES = 30

@@ -18,11 +18,10 @@ from pathlib import Path
 from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "support"))
+from api import Refused, Watch
 from launcher import ErrorResponse, Member, free_port, free_url
 from plane import Plane
 from scenario import NO_ANSWER, config_map, equal, namespace_path, wait_for
-
-from api import Refused, Watch
 
 KELSON = os.environ["KELSON"]
 CONFIG_MAPS = namespace_path("default", "configmaps")

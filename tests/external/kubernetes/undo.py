@@ -11,10 +11,9 @@ import sys
 import tempfile
 from pathlib import Path
 
+from api import Refused, Watch
 from plane import Plane
 from scenario import equal, wait_for
-
-from api import Refused, Watch
 
 NAMESPACES = "/api/v1/namespaces"
 CONFIGMAPS = f"{NAMESPACES}/shop/configmaps"
