@@ -52,6 +52,16 @@ async fn finishing_without_the_source_keeps_the_recorded_flags() {
 }
 
 #[tokio::test]
+async fn a_repeated_finish_is_refused_and_advises_a_start() {
+    let scratch = Scratch::new();
+    let (_, dir) = follow(&scratch, &[]).await;
+    finish(&dir, &["--without-source"]);
+    let output = run(KELSON, &["migrate", "--data-dir", &dir, "--finish", "--without-source"]);
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && error.contains("start kelson on it"), "{error}");
+}
+
+#[tokio::test]
 async fn a_later_command_changes_only_the_flag_that_it_is_given() {
     let scratch = Scratch::new();
     let peer_url = free_url();

@@ -84,7 +84,11 @@ impl Standby {
         let dir = if !is_foreign && data_dir::is_restoring(&*disk, data_dir)? {
             DataDir::open_for_restore(disk, data_dir, config.wal_dir.as_deref())?
         } else {
-            restore::ensure_vacant(&*disk, "--data-dir", data_dir).map_err(recovery_error)?;
+            // A `--finish` may have been killed before it could report its success.
+            let is_member = data_dir::has_identity(&*disk, data_dir)? && !data_dir::is_restoring(&*disk, data_dir)?;
+            let hint = if is_member { ". If an earlier --finish has completed it, start kelson on it" } else { "" };
+            restore::ensure_vacant(&*disk, "--data-dir", data_dir)
+                .map_err(|error| recovery_error(format!("{error}{hint}")))?;
             if let Some(wal_dir) = &config.wal_dir {
                 restore::ensure_vacant(&*disk, "--wal-dir", wal_dir).map_err(recovery_error)?;
             }
