@@ -12,10 +12,11 @@ use rustix::mount::{MountPropagationFlags, mount_change};
 use test_support::port::free_port;
 use test_support::wait::until;
 
-/// Passes for kelson, records the mounts that it sees, and never becomes ready.
+/// Passes for kelson, records the mounts that it sees, and never becomes ready. The harness
+/// kills and restarts it, and a killed script's `mv` lives on, so each start has its own file.
 const SERVER: &str = r#"#!/bin/sh
 case "$*" in *--version* | *--help*) exec echo "Git SHA: kelson" ;; esac
-cat /proc/self/mounts > "$0.partial" && mv "$0.partial" "$0.mounts"
+cat /proc/self/mounts > "$0.$$" && mv "$0.$$" "$0.mounts"
 exec sleep 60
 "#;
 
