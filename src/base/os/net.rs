@@ -53,6 +53,20 @@ pub fn is_closed_by_peer(socket: BorrowedFd<'_>) -> bool {
     false
 }
 
+/// Makes a TCP socket accept data only while it has less than `bytes` that are not yet sent. A
+/// writer's progress then follows the peer's acknowledgements. The fallback does nothing.
+///
+/// # Errors
+/// Returns the OS error.
+#[cfg_attr(not(target_os = "linux"), expect(unused_variables, reason = "socket2 has the option only there"))]
+pub fn limit_unsent_bytes(socket: BorrowedFd<'_>, bytes: u32) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    if is_linux() {
+        return socket2::SockRef::from(&socket).set_tcp_notsent_lowat(bytes);
+    }
+    Ok(())
+}
+
 /// Returns the index of the network interface called `name`, if there is one.
 #[expect(unsafe_code, reason = "the standard library cannot look up an interface")]
 pub(crate) fn interface_index(name: &str) -> Option<u32> {

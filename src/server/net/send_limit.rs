@@ -56,7 +56,7 @@ const YIELD_FRAME_BYTES: usize = 128 << 10;
 
 /// In a memory shortage, a client that reads nothing for this long is stalled. It is less than the
 /// time for which the memory guard delays writes.
-const SHORTAGE_TIMEOUT: Duration = Duration::from_millis(200);
+const SHORTAGE_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Minimum size of a frame that is indexed for zero-copy writes.
 const INDEXED_BYTES_MIN: usize = 16 << 10;
@@ -182,8 +182,8 @@ impl SendMonitor {
     async fn wait_stalled_in_shortage(&self) {
         loop {
             memory_budget::shortage().await;
-            let is_significant = self.0.upgrade().is_some_and(|connection| connection.budget.is_significant());
-            let Some((1.., released, _)) = self.sample().filter(|_| is_significant) else { continue };
+            // The memory guard does not count responses that are within their budget.
+            let Some((1.., released, true)) = self.sample() else { continue };
             tokio::time::sleep(SHORTAGE_TIMEOUT).await;
             if self.sample().is_some_and(|(_, released_now, _)| released_now == released) {
                 return;
@@ -454,10 +454,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn memory_shortage_closes_only_a_connection_that_reads_nothing() {
+    async fn memory_shortage_closes_only_a_connection_that_reads_nothing_over_the_budget() {
         kelson_base::member_scope::standalone(async {
-            for is_reading in [false, true] {
-                let limit = SendLimit::new(ResponseBudget::new(4 * TRACKED_BYTES_MIN));
+            for (is_reading, budget_frames, stays_open) in [(false, 2, false), (true, 2, true), (false, 4, true)] {
+                let limit = SendLimit::new(ResponseBudget::new(budget_frames * TRACKED_BYTES_MIN));
                 let mut frames = Vec::from([(); 2].map(|()| next(&mut body(&limit, TRACKED_BYTES_MIN)).unwrap()));
                 let mut stalled = std::pin::pin!(limit.monitor().wait_stalled(Duration::from_secs(3600)));
                 assert!(futures_util::poll!(&mut stalled).is_pending());
@@ -467,7 +467,7 @@ mod tests {
                     frames.pop();
                 }
                 tokio::time::sleep(2 * SHORTAGE_TIMEOUT).await;
-                assert_eq!(futures_util::poll!(&mut stalled).is_pending(), is_reading);
+                assert_eq!(futures_util::poll!(&mut stalled).is_pending(), stays_open);
             }
         })
         .await;

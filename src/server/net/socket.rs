@@ -20,6 +20,10 @@ const BACKLOG: i32 = 4096;
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_RETRIES: u32 = 3;
+/// The bytes that a socket may queue beyond the client's receive window. Every stall timeout judges
+/// a client by what its socket accepts, and a full default buffer accepts nothing until the client
+/// has read a megabyte.
+const UNSENT_BYTES_MAX: u32 = 64 << 10;
 
 /// A bound socket that is not yet registered with a runtime.
 #[derive(Debug)]
@@ -96,6 +100,7 @@ fn bind_exact(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::Tcp
     }
     // Accepted connections inherit these settings.
     enable_keepalive(&socket)?;
+    os::net::limit_unsent_bytes(socket.as_fd(), UNSENT_BYTES_MAX)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     socket.set_nonblocking(true)?;
@@ -246,6 +251,15 @@ mod tests {
                 assert_eq!(from.ip(), address);
             }
         }
+    }
+
+    #[tokio::test]
+    #[cfg(target_os = "linux")]
+    async fn accepted_socket_queues_little_for_a_client_that_does_not_read() {
+        let bound = bind(&Address::Tcp("127.0.0.1:0".parse().unwrap()), false).unwrap();
+        let _client = std::net::TcpStream::connect(bound.address().unwrap()).unwrap();
+        let AcceptedSocket::Tcp(stream, _) = bound.listen().unwrap().accept().await.unwrap() else { unreachable!() };
+        assert_eq!(SockRef::from(&stream).tcp_notsent_lowat().unwrap(), UNSENT_BYTES_MAX);
     }
 
     #[test]
