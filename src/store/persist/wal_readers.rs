@@ -14,8 +14,9 @@ const EXPIRY: Duration = Duration::from_secs(30);
 pub enum WalReader {
     /// The backup uploader.
     Backup,
-    /// A peer that fetches a snapshot before it joins Raft, and then needs the entries after it.
-    Transfer,
+    /// The member with this ID. It fetches a snapshot before it joins Raft, and then needs the entries
+    /// after it.
+    Transfer(u64),
 }
 
 /// The last report of each reader, with its time.
@@ -25,7 +26,9 @@ pub struct WalReaders(Mutex<BTreeMap<WalReader, (u64, Duration)>>);
 impl WalReaders {
     /// Records that `reader` needs the entries after `index`.
     pub fn report(&self, reader: WalReader, index: u64, now: Duration) {
-        self.0.lock().insert(reader, (index, now));
+        let mut readers = self.0.lock();
+        readers.retain(|_, (_, reported_at)| now < *reported_at + EXPIRY);
+        readers.insert(reader, (index, now));
     }
 
     /// Records that `reader` is not about to read anything.

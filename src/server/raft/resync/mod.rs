@@ -115,8 +115,8 @@ impl ResyncServer {
         let outgoing = Outgoing::new(&manifest, &request.received_files);
         let (_, chunks) = stream_snapshot(outgoing, self.replica.log_store.catch_up_io.clone());
         let storage = self.replica.storage.clone();
-        let chunks = chunks
-            .inspect(move |_| storage.wal_readers.report(WalReader::Transfer, last_index, storage.state.clock.now()));
+        let reader = WalReader::Transfer(request.envelope.map_or(0, |envelope| envelope.from));
+        let chunks = chunks.inspect(move |_| storage.wal_readers.report(reader, last_index, storage.state.clock.now()));
         Ok(Box::pin(stream::unfold((Box::pin(chunks), send_permit), async |(mut chunks, permit)| {
             Some((chunks.next().await?, (chunks, permit)))
         })))
