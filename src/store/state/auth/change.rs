@@ -191,7 +191,7 @@ impl Auth {
         if self.roles.contains_key(name) {
             return Err(Error::RoleExists);
         }
-        self.roles.insert(name.into(), Vec::new());
+        self.roles.insert(name.into(), Arc::default());
         // Users may already have this role, if it is root or was missing from a snapshot.
         self.refresh_permissions(name);
         Ok(true)
@@ -219,7 +219,7 @@ impl Auth {
         if key.is_empty() || !is_valid_range {
             return Err(Error::InvalidManagement);
         }
-        let permissions = self.roles.get_mut(&*request.name).ok_or(Error::RoleNotFound)?;
+        let permissions = Arc::make_mut(self.roles.get_mut(&*request.name).ok_or(Error::RoleNotFound)?);
         let existing = permissions.iter_mut().find(|granted| granted.key == *key && granted.range_end == *range_end);
         match existing {
             Some(granted) => granted.perm_type = *perm_type,
@@ -235,7 +235,7 @@ impl Auth {
     }
 
     fn revoke_permission(&mut self, request: &pb::AuthRoleRevokePermissionRequest) -> Result<bool, Error> {
-        let permissions = self.roles.get_mut(&*request.role).ok_or(Error::RoleNotFound)?;
+        let permissions = Arc::make_mut(self.roles.get_mut(&*request.role).ok_or(Error::RoleNotFound)?);
         let old_len = permissions.len();
         permissions.retain(|granted| granted.key != request.key || granted.range_end != request.range_end);
         if permissions.len() == old_len {

@@ -151,7 +151,7 @@ pub struct Auth {
     logins_since: u64,
     users: BTreeMap<Arc<str>, Arc<User>>,
     /// Each role's permissions, sorted by key.
-    roles: BTreeMap<Arc<str>, Vec<authpb::Permission>>,
+    roles: BTreeMap<Arc<str>, Arc<Vec<authpb::Permission>>>,
 }
 
 /// A user account.
@@ -237,7 +237,7 @@ impl Auth {
             ..Self::default()
         };
         for role in meta.roles {
-            auth.roles.insert(decode_name(&role.name), role.key_permission);
+            auth.roles.insert(decode_name(&role.name), role.key_permission.into());
         }
         for UserMeta { user, since } in meta.users {
             let Some(authpb::User { name, password, roles, options }) = user else { continue };
@@ -266,7 +266,7 @@ impl Auth {
         });
         let roles = self.roles.iter().map(|(name, permissions)| authpb::Role {
             name: Bytes::copy_from_slice(name.as_bytes()),
-            key_permission: permissions.clone(),
+            key_permission: permissions.to_vec(),
         });
         Some(AuthMeta {
             enabled: self.is_enabled,
@@ -305,7 +305,7 @@ impl Auth {
             let (perm_type, range_end) = (Type::Readwrite.into(), Bytes::from_static(&[0]));
             return Some(vec![authpb::Permission { perm_type, key: Bytes::new(), range_end }]);
         }
-        Some(permissions.clone())
+        Some(permissions.to_vec())
     }
 
     /// Returns all role names, sorted.
@@ -383,7 +383,7 @@ impl Auth {
     /// Inserts or replaces a user, and computes the user's effective permissions.
     fn insert_user(&mut self, name: Arc<str>, user: User) {
         let permitted = |access: Access| {
-            let permissions = user.roles.iter().filter_map(|role| self.roles.get(&**role)).flatten();
+            let permissions = user.roles.iter().filter_map(|role| self.roles.get(&**role)).flat_map(|role| role.iter());
             let matching = permissions.filter(|permission| {
                 let kind = Type::try_from(permission.perm_type);
                 kind == Ok(Type::Readwrite) || kind == Ok(if access == Access::Read { Type::Read } else { Type::Write })
