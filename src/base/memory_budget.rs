@@ -34,7 +34,8 @@ pub const APPLY_STALL_HISTORY: MemoryBudget = MemoryBudget::new(4, 16 * MIB, 64 
 pub const UNREAD_RESPONSES: MemoryBudget = MemoryBudget::new(16, 0, 256 * MIB);
 /// Large or slowly arriving requests, once for the partial and once for the complete ones.
 pub const REQUESTS: MemoryBudget = MemoryBudget::new(16, 0, u64::MAX);
-/// The sorted keys and large records that responses keep between two frames.
+/// The sorted keys and large records that responses keep between two frames. Those that wait for
+/// turns get as much again, and so do the large events of watchers.
 pub const RESPONSE_CACHE: MemoryBudget = MemoryBudget::new(32, 4 * MIB, 256 * MIB);
 /// Commands waiting to be applied, including those not yet proposed.
 pub const PENDING_COMMANDS: MemoryBudget = MemoryBudget::new(8, 8 * MIB, 256 * MIB);
@@ -53,6 +54,8 @@ pub const BLOCK_CACHE: MemoryBudget = MemoryBudget::new(16, MIB, 32 * MIB);
 const GRANTED_BLOCK_CACHE: MemoryBudget = MemoryBudget::new(8, MIB, 1024 * MIB);
 /// Up to this limit, the other budgets' minimums leave no room for a larger cache.
 const SMALL_GRANT_BYTES: u64 = 512 * MIB;
+/// The cache of the previous records that watchers have just read.
+pub const PREVIOUS_RECORDS: MemoryBudget = MemoryBudget::new(256, MIB, 2 * MIB);
 /// The cache of the data files' dictionaries.
 pub const DICTIONARIES: MemoryBudget = MemoryBudget::new(16, MIB, 256 * MIB);
 /// Each cache while memory [is tight](is_tight).
@@ -179,7 +182,7 @@ mod tests {
         ("Reserve (writes are rejected below it)", RESERVE),
         ("Unflushed history", HISTORY),
         ("Unread responses", UNREAD_RESPONSES),
-        ("Sort results and large values of unread responses", RESPONSE_CACHE),
+        ("Sort results and large values of unread responses and watches, in each of three caches", RESPONSE_CACHE),
         ("Partial requests, and again large complete ones", REQUESTS),
         ("Pending writes", PENDING_COMMANDS),
         ("WAL write queue", WAL_QUEUE),
@@ -187,12 +190,12 @@ mod tests {
         ("In-flight entries per follower", IN_FLIGHT_ENTRIES),
         ("sled, during a conversion", SLED_CACHE),
         ("Block cache", BLOCK_CACHE),
+        ("Previous records for watchers", PREVIOUS_RECORDS),
         ("Dictionary cache", DICTIONARIES),
         ("Each cache while memory is tight", TIGHT_CACHE),
         ("Versions that a hash sorts", SORTED_VERSIONS),
         ("Chunks per snapshot download", SNAPSHOT_CHUNKS),
         ("History per flush", FLUSH),
-        ("Change index for resuming watchers", WATCH_CHANGE_INDEX),
         ("Audit log queue", AUDIT),
     ];
 

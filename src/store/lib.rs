@@ -13,6 +13,7 @@ cfg_if::cfg_if! {
         include!(concat!(env!("OUT_DIR"), "/patched/src/crate/modules.rs"));
     } else {
         pub mod persist;
+        pub mod response_cache;
         pub mod state;
         pub mod storage;
         pub mod test_util;

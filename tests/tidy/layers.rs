@@ -21,7 +21,7 @@ const SERVER_LAYERS: Layers = &[
     &["readable", "tls"],
 ];
 
-const STORE_LAYERS: Layers = &[&["persist", "watch"], &["state"], &["storage"]];
+const STORE_LAYERS: Layers = &[&["persist", "watch"], &["state"], &["response_cache", "storage"]];
 
 const JEPSEN: Layers = &[
     &["cli"],

@@ -29,8 +29,8 @@ use record_buf::RecordBuf;
 
 pub use codec::Codec;
 pub use record_fields::{HasRecords, RecordField};
-pub use record_loader::{load_records, unreadable_status};
-pub use record_ref::{RecordRef, RecordSource, must_read};
+pub use record_loader::{encode_records, load_records, unreadable_status};
+pub use record_ref::{RecordRef, RecordSlot, RecordSource, fill_from_records, must_read};
 pub use version::{Revision, Version, take_varint};
 
 /// etcd's package `mvccpb`; its `KeyValue` is [`Record`].

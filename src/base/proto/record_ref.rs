@@ -17,12 +17,39 @@ pub trait RecordSource: Send + Sync {
         versions.iter().map(|version| self.try_read(version)).collect()
     }
 
+    /// Fills those of the ascending `slots` that need no wait for the disk. This is for long lists, so
+    /// it need not cache the records.
+    fn try_fill(&self, slots: &mut [RecordSlot<'_>]) {
+        fill_from_records(self, slots);
+    }
+
     /// Returns the record of `version`. Blocks.
     ///
     /// # Errors
     /// Fails if the record is unreadable and no peer supplies it, with [`io::ErrorKind::Interrupted`]
     /// if one may later. The source has told its member to stop if the record is lost.
     fn read(&self, version: &Version) -> io::Result<Record>;
+}
+
+/// The place of a record in a response.
+pub struct RecordSlot<'a> {
+    /// The version of the record.
+    pub version: Version,
+    /// As long as the record.
+    pub bytes: &'a mut [u8],
+    /// True once `bytes` holds the record.
+    pub is_filled: bool,
+}
+
+/// Implements [`RecordSource::try_fill`] with [`RecordSource::try_read_all`].
+pub fn fill_from_records(source: &(impl RecordSource + ?Sized), slots: &mut [RecordSlot<'_>]) {
+    let versions: Vec<_> = slots.iter().map(|slot| slot.version).collect();
+    for (slot, record) in slots.iter_mut().zip(source.try_read_all(&versions)) {
+        if let Some(record) = record {
+            slot.bytes.copy_from_slice(record.as_bytes());
+            slot.is_filled = true;
+        }
+    }
 }
 
 /// The location of a record. It keeps a data file from being deleted, so do not hold it while waiting

@@ -52,14 +52,18 @@ pub struct Version {
 /// The length of a key in etcd's `key` bucket, without the tombstone marker.
 const BUCKET_KEY_BYTES: usize = 17;
 
+fn bucket_key_checksum(revision: Revision) -> u32 {
+    let mut bucket_key = [b'_'; BUCKET_KEY_BYTES];
+    bucket_key[..8].copy_from_slice(&revision.main.to_be_bytes());
+    bucket_key[9..].copy_from_slice(&revision.sub.to_be_bytes());
+    crc32c::crc32c(&bucket_key)
+}
+
 impl Version {
     /// Describes `record`, which was written at `revision`. The sub-revision must fit in 32 bits.
     pub fn of(revision: Revision, is_tombstone: bool, record: &Record) -> Self {
         let fields = record.fields();
-        let mut bucket_key = [b'_'; BUCKET_KEY_BYTES];
-        bucket_key[..8].copy_from_slice(&revision.main.to_be_bytes());
-        bucket_key[9..].copy_from_slice(&revision.sub.to_be_bytes());
-        let checksum = crc32c::crc32c(&bucket_key);
+        let checksum = bucket_key_checksum(revision);
         let checksum = match is_tombstone {
             // etcd stores only the key, which is the first field.
             true => crc32c::crc32c_append(crc32c::crc32c_append(checksum, b"t"), &record.as_bytes()[..fields.key.end]),
@@ -75,6 +79,13 @@ impl Version {
             lease: fields.lease,
             checksum,
         }
+    }
+
+    /// Returns true if this version is a put, and `record` has its size and checksum.
+    pub fn describes(&self, record: &[u8]) -> bool {
+        !self.is_tombstone
+            && record.len() == self.size as usize
+            && crc32c::crc32c_append(bucket_key_checksum(self.revision()), record) == self.checksum
     }
 
     /// Returns the revision that wrote this version.

@@ -38,7 +38,7 @@ pub(crate) fn register(
             ("requests", request_budget.bytes() as u64),
             (
                 "answers",
-                (request_budget.response_budget().bytes() + request_budget.response_budget().cache().bytes()) as u64,
+                (request_budget.response_budget().bytes() + request_budget.response_budget().cached_bytes()) as u64,
             ),
         ];
         parts.map(|(name, bytes)| MemoryPart { name, bytes }).to_vec()

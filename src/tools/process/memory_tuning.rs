@@ -32,8 +32,9 @@ const PURGE_DELAY_MS: std::ffi::c_long = 10;
 /// thread that frees memory, which may be running Raft.
 const BUSY_PURGE_INTERVALS: u32 = 10;
 const BUSY_PURGE_DELAY_MS: std::ffi::c_long = 60_000;
-/// Bytes of records written in one [`INTERVAL`] that make the member busy.
-const BUSY_BYTES_MIN: u64 = 1 << 20;
+/// Bytes of records written in one [`INTERVAL`] that make the member busy. Below this rate, the
+/// retained memory would be a quarter of a member's, to save little CPU time.
+const BUSY_BYTES_MIN: u64 = 4 << 20;
 /// Number of intervals for which the member stays busy after heavy writes.
 const BUSY_INTERVALS: u32 = 3;
 

@@ -9,12 +9,12 @@ use futures_util::{StreamExt, TryStreamExt};
 use kelson_base::blocking::DeferredDrop;
 use kelson_base::file_reads::{self, ReadKind};
 use kelson_base::proto::etcdserverpb as pb;
+use kelson_store::response_cache::ResponseCache;
 use kelson_store::state::Store;
 use kelson_store::state::store::lease_keys::LeaseKeys;
 use prost::Message;
 
 use super::Error;
-use super::limits::response_cache::ResponseCache;
 use crate::raft;
 
 const FRAME_BYTES: usize = 64 << 10;
@@ -86,12 +86,10 @@ impl Tail {
         if bytes <= FRAME_BYTES {
             return Self { bytes, frames: stream::iter((bytes > 0).then(|| Ok(Bytes::from(encoded)))).boxed() };
         }
-        let mut parked = Some(cache.park(encoded.into()));
+        let parked = cache.park(encoded.into());
         let frames = (0..bytes).step_by(FRAME_BYTES).map(move |start| {
-            let encoded = parked.take().and_then(|parked| parked.take()).ok_or(Error::ResponseEvicted)?;
-            let frame = Bytes::copy_from_slice(&encoded[start..bytes.min(start + FRAME_BYTES)]);
-            parked = Some(cache.park(encoded));
-            Ok::<_, Error>(frame)
+            let encoded = parked.get().ok_or(Error::ResponseEvicted)?;
+            Ok::<_, Error>(Bytes::copy_from_slice(&encoded[start..bytes.min(start + FRAME_BYTES)]))
         });
         Self { bytes, frames: stream::iter(frames).boxed() }
     }

@@ -8,7 +8,7 @@ use kelson_base::proto::{Record, RecordRef, Revision, Version};
 use kelson_base::tunable::Tunable;
 
 use crate::state::{Change, EventBatch, Previous, SharedBatch};
-use crate::storage::data_file::{DataFile, tombstone_bytes_max};
+use crate::storage::data_file::{DataFile, PreviousRecords, tombstone_bytes_max};
 
 /// Batches leave the heap in chunks of at most this many, and of about `CHUNK_BYTES`.
 const CHUNK_BATCHES: Tunable<usize> = Tunable::small_in_simulation(1024, 4);
@@ -144,6 +144,14 @@ impl Records {
         match self.batch(version.main) {
             Some(batch) => RecordRef::Loaded(batch.record(version.sub)),
             None => RecordRef::Stored(self.file_of(&version).clone(), version),
+        }
+    }
+
+    /// Like [`Records::locate`], for a version that only watchers still need.
+    pub(crate) fn locate_previous(&self, version: Version) -> RecordRef {
+        match self.batch(version.main) {
+            Some(batch) => RecordRef::Loaded(batch.record(version.sub)),
+            None => RecordRef::Stored(Arc::new(PreviousRecords(self.file_of(&version).clone())), version),
         }
     }
 

@@ -3,15 +3,21 @@
 //! The cache holds a block in one of two forms. As it is stored, it takes less memory, and a read
 //! decodes only its own record. Decoded, it costs a read nothing. A block is decoded if all its
 //! records are wanted, or if the whole store fits into the cache that way.
+//!
+//! A long list adds blocks only while the cache has room. If it evicted any, each would be gone again
+//! before the next list needs it.
 
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kelson_base::proto::{Record, RecordSource, Revision, Version};
+use kelson_base::proto::{Record, RecordSlot, RecordSource, Revision, Version, fill_from_records};
+use parking_lot::Mutex;
 
 use super::DataFile;
+use super::cache::Cache;
+use super::compression::{self, Dictionary};
 use super::reader::Blocking;
 use super::record_block::RecordBlock;
 
@@ -23,6 +29,9 @@ const RECORD_OVERHEAD_BYTES: usize = 80;
 const GAP_BYTES_MAX: u64 = 4 << 10;
 /// A read of several blocks ends at this size.
 const SPAN_BYTES_MAX: u64 = 64 << 10;
+
+/// Record blocks, by file and block number.
+pub(super) type BlockCache = Mutex<Cache<(u64, usize), CachedBlock>>;
 
 /// A value of the block cache.
 #[derive(Clone)]
@@ -45,6 +54,20 @@ struct Location {
     ordinal: usize,
 }
 
+impl CachedBlock {
+    /// Writes the record at `pos` to `out`. Returns `None` if it is malformed or has another size.
+    fn copy_record(&self, pos: usize, dictionary: Option<&Dictionary>, out: &mut [u8]) -> Option<()> {
+        let content = match self {
+            Self::Decoded(records) => records.get(pos)?.1.as_bytes(),
+            Self::Stored(block) => match block.cell(pos)? {
+                cell if cell.is_compressed => return compression::decompress_into(cell.content, dictionary, out),
+                cell => cell.content,
+            },
+        };
+        (content.len() == out.len()).then(|| out.copy_from_slice(content))
+    }
+}
+
 impl DataFile {
     /// Returns the memory that the file would take in the cache with every block decoded.
     pub(super) fn decoded_bytes(&self) -> u64 {
@@ -57,11 +80,15 @@ impl DataFile {
     }
 
     pub(super) fn cache(&self, number: usize, block: CachedBlock) {
+        self.cache_in(&self.frames.dir.blocks, number, block);
+    }
+
+    fn cache_in(&self, cache: &BlockCache, number: usize, block: CachedBlock) {
         let bytes = match &block {
             CachedBlock::Stored(block) => block.memory_bytes(),
             CachedBlock::Decoded(all) => all.iter().map(|(_, record)| record.size() + RECORD_OVERHEAD_BYTES).sum(),
         };
-        self.frames.dir.blocks.lock().insert((self.meta().number, number), block, bytes + BLOCK_OVERHEAD_BYTES);
+        cache.lock().insert((self.meta().number, number), block, bytes + BLOCK_OVERHEAD_BYTES);
     }
 
     /// Like [`DataFile::read_from`], but through the cache, so that watchers which replay the same
@@ -106,17 +133,19 @@ impl DataFile {
         Ok(Bytes::copy_from_slice(&span.frames[start_of(number)..start_of(number + 1)]))
     }
 
-    /// Returns the record of `version`, which is at the first of the ascending `wanted` locations.
+    /// Returns the record of `version`, which is at the first of the ascending `wanted` locations. A
+    /// block that has to be read goes into `cache`.
     fn read_first(
         &self,
         version: &Version,
         wanted: &[Location],
         span: &mut Span,
         blocking: Blocking,
+        cache: &BlockCache,
     ) -> io::Result<Record> {
         let Location { block: number, ordinal } = wanted[0];
         let ordinals = self.index.ordinals(number);
-        let block = match self.cached(number) {
+        let block = match self.cached(number).or_else(|| cache.lock().get((self.meta().number, number))) {
             Some(block) => block,
             None => {
                 let block = self.decode(number, &self.read_frame(wanted, span, blocking)?)?;
@@ -124,7 +153,7 @@ impl DataFile {
                     true => CachedBlock::Decoded(self.decode_records(number, &block, blocking)?.into()),
                     false => CachedBlock::Stored(RecordBlock::parse(&block).ok_or_else(|| self.corrupt_block(number))?),
                 };
-                self.cache(number, block.clone());
+                self.cache_in(cache, number, block.clone());
                 block
             }
         };
@@ -138,27 +167,82 @@ impl DataFile {
         found.filter(|(found, _)| found == version).map(|(_, record)| record).ok_or_else(|| self.corrupt_block(number))
     }
 
-    fn read_one(&self, version: &Version, blocking: Blocking) -> io::Result<Record> {
-        self.read_first(version, &[self.locate(version)], &mut Span::default(), blocking)
+    /// Returns the first `wanted` block without waiting for the disk, and evicts no other.
+    fn try_scan_block(&self, wanted: &[Location], span: &mut Span) -> Option<CachedBlock> {
+        let number = wanted[0].block;
+        self.cached(number).or_else(|| {
+            let frame = self.read_frame(wanted, span, Blocking::Forbidden).ok()?;
+            let block = RecordBlock::parse(&self.decode(number, &frame).ok()?)?;
+            let weight = block.memory_bytes() + BLOCK_OVERHEAD_BYTES;
+            let mut cache = self.frames.dir.blocks.lock();
+            if cache.weight() + weight <= cache.capacity() {
+                cache.insert((self.meta().number, number), CachedBlock::Stored(block.clone()), weight);
+            }
+            Some(CachedBlock::Stored(block))
+        })
+    }
+
+    fn read_one(&self, version: &Version, blocking: Blocking, cache: &BlockCache) -> io::Result<Record> {
+        self.read_first(version, &[self.locate(version)], &mut Span::default(), blocking, cache)
+    }
+
+    fn read_or_ask_peers(&self, version: &Version, cache: &BlockCache) -> io::Result<Record> {
+        self.retry(|| self.read_one(version, Blocking::Allowed, cache))
+            .or_else(|error| self.read_version_from_peers(version, error))
+    }
+}
+
+/// A file from which watchers read previous records. They all do so at about the same time and then
+/// never again, so these blocks have a small cache of their own.
+pub(crate) struct PreviousRecords(pub Arc<DataFile>);
+
+impl RecordSource for PreviousRecords {
+    fn try_read(&self, version: &Version) -> Option<Record> {
+        self.0.read_one(version, Blocking::Forbidden, &self.0.frames.dir.previous_blocks).ok()
+    }
+
+    fn read(&self, version: &Version) -> io::Result<Record> {
+        self.0.read_or_ask_peers(version, &self.0.frames.dir.previous_blocks)
     }
 }
 
 // An attempt that fails is followed by a blocking read, which reports any corruption.
 impl RecordSource for DataFile {
     fn try_read(&self, version: &Version) -> Option<Record> {
-        self.read_one(version, Blocking::Forbidden).ok()
+        self.read_one(version, Blocking::Forbidden, &self.frames.dir.blocks).ok()
     }
 
     fn try_read_all(&self, versions: &[Version]) -> Vec<Option<Record>> {
         debug_assert!(versions.is_sorted_by_key(Version::revision), "the versions ascend");
         let wanted: Vec<_> = versions.iter().map(|version| self.locate(version)).collect();
         let mut span = Span::default();
-        let read = |(pos, version)| self.read_first(version, &wanted[pos..], &mut span, Blocking::Forbidden).ok();
+        let cache = &self.frames.dir.blocks;
+        let read =
+            |(pos, version)| self.read_first(version, &wanted[pos..], &mut span, Blocking::Forbidden, cache).ok();
         versions.iter().enumerate().map(read).collect()
     }
 
+    fn try_fill(&self, slots: &mut [RecordSlot<'_>]) {
+        if self.frames.dir.fits_decoded() {
+            return fill_from_records(self, slots);
+        }
+        let Ok(dictionary) = self.load_dictionary(Blocking::Forbidden) else { return };
+        let wanted: Vec<_> = slots.iter().map(|slot| self.locate(&slot.version)).collect();
+        let mut span = Span::default();
+        let mut pos = 0;
+        for in_block in wanted.chunk_by(|a, b| a.block == b.block) {
+            if let Some(block) = self.try_scan_block(&wanted[pos..], &mut span) {
+                let first = self.index.ordinals(in_block[0].block).start;
+                for (slot, location) in slots[pos..].iter_mut().zip(in_block) {
+                    let copied = block.copy_record(location.ordinal - first, dictionary.as_deref(), slot.bytes);
+                    slot.is_filled = copied.is_some() && slot.version.describes(slot.bytes);
+                }
+            }
+            pos += in_block.len();
+        }
+    }
+
     fn read(&self, version: &Version) -> io::Result<Record> {
-        self.retry(|| self.read_one(version, Blocking::Allowed))
-            .or_else(|error| self.read_version_from_peers(version, error))
+        self.read_or_ask_peers(version, &self.frames.dir.blocks)
     }
 }

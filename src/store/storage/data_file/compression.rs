@@ -7,7 +7,7 @@ use kelson_base::proto::{Record, take_varint};
 use kelson_base::tunable::Tunable;
 use prost::encoding::encode_varint;
 use zstd::bulk::Compressor;
-use zstd::zstd_safe::{CParameter, DCtx, DDict, compress_bound};
+use zstd::zstd_safe::{CParameter, DCtx, DDict, WriteBuf, compress_bound};
 
 use crate::storage::wal::PAYLOAD_BYTES_MAX;
 
@@ -98,18 +98,32 @@ pub(super) fn compress_block(kind: u8, bytes: &[u8]) -> io::Result<Vec<u8>> {
     Ok(block)
 }
 
+thread_local! {
+    // Creating a context costs more than decompressing a record.
+    static CONTEXT: RefCell<DCtx<'static>> = RefCell::default();
+}
+
 /// Returns the content of `compressed`, or `None` if it is malformed.
 pub(super) fn decompress(mut compressed: &[u8], dictionary: Option<&Dictionary>) -> Option<Vec<u8>> {
-    thread_local! {
-        // Creating a context costs more than decompressing a record.
-        static CONTEXT: RefCell<DCtx<'static>> = RefCell::default();
-    }
     let size_max = DECOMPRESSED_BYTES_MAX.min(compressed.len().saturating_mul(RATIO_MAX));
     let size = usize::try_from(take_varint(&mut compressed)?).ok().filter(|size| *size <= size_max)?;
     let mut content = Vec::with_capacity(size);
-    let result = CONTEXT.with_borrow_mut(|context| match dictionary {
-        Some(dictionary) => context.decompress_using_ddict(&mut content, compressed, dictionary),
-        None => context.decompress(&mut content, compressed),
-    });
-    (result == Ok(size)).then_some(content)
+    (decompress_frame(compressed, dictionary, &mut content) == Some(size)).then_some(content)
+}
+
+/// Like [`decompress`], for content that must fill `out` exactly.
+pub(super) fn decompress_into(mut compressed: &[u8], dictionary: Option<&Dictionary>, out: &mut [u8]) -> Option<()> {
+    let size = usize::try_from(take_varint(&mut compressed)?).ok().filter(|size| *size == out.len())?;
+    (decompress_frame(compressed, dictionary, out) == Some(size)).then_some(())
+}
+
+fn decompress_frame(
+    frame: &[u8],
+    dictionary: Option<&Dictionary>,
+    out: &mut (impl WriteBuf + ?Sized),
+) -> Option<usize> {
+    CONTEXT.with_borrow_mut(|context| match dictionary {
+        Some(dictionary) => context.decompress_using_ddict(out, frame, dictionary).ok(),
+        None => context.decompress(out, frame).ok(),
+    })
 }

@@ -40,7 +40,8 @@ use rustix::process::{Resource, getrlimit};
 
 pub(crate) use self::block_writer::BlockWriter;
 use self::cache::Cache;
-use self::cached_reads::CachedBlock;
+use self::cached_reads::BlockCache;
+pub(crate) use self::cached_reads::PreviousRecords;
 use self::compression::Dictionary;
 pub use self::entry_blocks::EntryBlocks;
 pub use self::format::{FileMeta, invalid};
@@ -106,8 +107,9 @@ pub struct DataFiles {
     parent: Option<(u64, u64)>,
     file_bytes: usize,
     next_number: AtomicU64,
-    /// Record blocks, by file and block number.
-    blocks: Mutex<Cache<(u64, usize), CachedBlock>>,
+    blocks: BlockCache,
+    /// See [`PreviousRecords`].
+    previous_blocks: BlockCache,
     /// Apart from the blocks, so that a long list does not evict them.
     dictionaries: Mutex<Cache<u64, Arc<Dictionary>>>,
     /// The sum of [`DataFile::decoded_bytes`] over the open files.
@@ -215,6 +217,7 @@ impl DataFiles {
             file_bytes: file_bytes.max(FILE_BYTES_MIN).min(FILE_BYTES_MAX.get()) as usize,
             next_number: AtomicU64::new(1),
             blocks: Mutex::new(Cache::new(block_cache_bytes())),
+            previous_blocks: Mutex::new(Cache::new(memory_budget::PREVIOUS_RECORDS.bytes())),
             dictionaries: Mutex::new(Cache::new(memory_budget::DICTIONARIES.bytes())),
             decoded_bytes: AtomicU64::new(0),
             damage_count: AtomicU64::new(0),
@@ -276,7 +279,7 @@ impl DataFiles {
 
     /// Returns the memory of the cached blocks and dictionaries.
     pub fn cached_bytes(&self) -> u64 {
-        let block_bytes = self.blocks.lock().weight();
+        let block_bytes = self.blocks.lock().weight() + self.previous_blocks.lock().weight();
         (block_bytes + self.dictionaries.lock().weight()) as u64
     }
 

@@ -7,6 +7,5 @@ pub mod quota;
 pub(crate) mod request_budget;
 pub(crate) mod request_size;
 pub mod response_budget;
-pub(crate) mod response_cache;
 pub(crate) mod slow_client;
 pub(crate) mod txn_depth;

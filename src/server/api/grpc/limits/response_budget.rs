@@ -8,13 +8,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kelson_base::charge::{Account, Charge};
 use kelson_base::memory_budget;
-
-use super::response_cache::ResponseCache;
+use kelson_store::response_cache::ResponseCache;
 
 /// The records that a response encodes at once.
 const FRAME_BYTES: usize = 64 << 10;
 /// Replaces [`FRAME_BYTES`] while the budget is exhausted.
 const SMALL_FRAME_BYTES: usize = 8 << 10;
+/// A long list reads up to 1/N of the budget at once, and at most [`BATCH_BYTES_MAX`].
+const BATCH_DIVISOR: usize = 8;
+const BATCH_BYTES_MAX: usize = 4 << 20;
 
 /// Memory budget for responses. Clones share state.
 #[derive(Clone, Debug)]
@@ -24,6 +26,7 @@ pub struct ResponseBudget(Arc<Shared>);
 struct Shared {
     account: Account,
     cache: ResponseCache,
+    turns: ResponseCache,
 }
 
 struct ChargedBytes {
@@ -40,8 +43,8 @@ impl AsRef<[u8]> for ChargedBytes {
 impl ResponseBudget {
     /// Creates a budget of `bytes_max`.
     pub fn new(bytes_max: usize) -> Self {
-        let cache = ResponseCache::new(memory_budget::RESPONSE_CACHE.bytes());
-        Self(Arc::new(Shared { account: Account::new(bytes_max), cache }))
+        let [cache, turns] = [(); 2].map(|()| ResponseCache::new(memory_budget::RESPONSE_CACHE.bytes()));
+        Self(Arc::new(Shared { account: Account::new(bytes_max), cache, turns }))
     }
 
     /// Charges `bytes`, even if that exceeds the limit.
@@ -60,14 +63,30 @@ impl ResponseBudget {
         Bytes::from_owner(ChargedBytes { _charge: self.charge(bytes.len()), bytes })
     }
 
-    /// Returns the cache for what responses keep between two frames.
+    /// Returns the cache for what responses keep between two frames. A new response needs no turn
+    /// for it, so a fast client finishes whatever the slow ones do.
     pub(crate) fn cache(&self) -> &ResponseCache {
         &self.0.cache
+    }
+
+    /// Returns the cache in which responses wait for turns. No new response evicts them from it.
+    pub(crate) fn turns(&self) -> &ResponseCache {
+        &self.0.turns
+    }
+
+    /// Returns the memory of both caches.
+    pub(crate) fn cached_bytes(&self) -> usize {
+        self.0.cache.bytes() + self.0.turns.bytes()
     }
 
     /// Returns the size up to which a response should encode records at once.
     pub(crate) fn frame_bytes(&self) -> usize {
         if self.is_full() { SMALL_FRAME_BYTES } else { FRAME_BYTES }
+    }
+
+    /// Returns the size up to which a long list may read records at once, if there is room.
+    pub(crate) fn batch_bytes(&self) -> usize {
+        (self.0.account.bytes_max() / BATCH_DIVISOR).min(BATCH_BYTES_MAX)
     }
 
     /// Returns true if a frame of `bytes` is affordable, although it exceeds [`Self::frame_bytes`]. Such

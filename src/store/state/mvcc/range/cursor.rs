@@ -25,6 +25,8 @@ pub struct Cursor {
     /// In another order, the next records from `window_offset` on. It is a cache of [`sort::window`].
     window: Bytes,
     window_offset: usize,
+    /// The records of the last window. Long keys leave room for far fewer than a sort could select.
+    window_records: u64,
 }
 
 /// A key that is copied only if the response needs it.
@@ -37,7 +39,14 @@ enum Key<'a> {
 impl Cursor {
     /// Starts at the first of the `records` that `selection` returns.
     pub(super) fn new(selection: Selection, records: u64) -> Self {
-        Self { selection, remaining: records, position: None, window: Bytes::new(), window_offset: 0 }
+        Self {
+            selection,
+            remaining: records,
+            position: None,
+            window: Bytes::new(),
+            window_offset: 0,
+            window_records: records,
+        }
     }
 
     /// Returns a copy of a new cursor that ignores the sort target.
@@ -87,9 +96,19 @@ impl Cursor {
 
     pub(super) fn sort_if_needed(&mut self, reader: Reader<'_>) {
         if self.needs_sort() {
-            self.window = sort::window(reader, &self.selection, self.position, self.remaining).unwrap_or_default();
+            let records_max = self.remaining.min(2 * self.window_records);
+            self.window = sort::window(reader, &self.selection, self.position, records_max).unwrap_or_default();
             self.window_offset = 0;
+            if !self.window.is_empty() {
+                let mut items = &self.window[..];
+                self.window_records = std::iter::from_fn(|| sort::take_item(&mut items)).count() as u64;
+            }
         }
+    }
+
+    /// Returns the approximate maximum size of a sort's result.
+    pub fn window_bytes_max(&self) -> usize {
+        sort::window_bytes()
     }
 
     /// Takes the result of the last sort. Unless it is restored, the cursor sorts again.

@@ -68,17 +68,22 @@ struct Sorter<'a> {
     window_bytes: usize,
 }
 
-/// Returns the window after `position`, with at least one and at most `remaining` records. Returns
+/// Returns the size at which a window ends.
+pub(crate) fn window_bytes() -> usize {
+    (memory_budget::RESPONSE_CACHE.bytes() / WINDOWS_PER_CACHE).min(WINDOW_BYTES_MAX.get())
+}
+
+/// Returns the window after `position`, with at least one and at most `records_max` records. Returns
 /// `None` if the budget runs out.
 pub(crate) fn window(
     reader: Reader<'_>,
     selection: &Selection,
     position: Option<Position>,
-    remaining: u64,
+    records_max: u64,
 ) -> Option<Bytes> {
-    let window_bytes = (memory_budget::RESPONSE_CACHE.bytes() / WINDOWS_PER_CACHE).min(WINDOW_BYTES_MAX.get());
+    let window_bytes = window_bytes();
     let sorter = Sorter { reader, selection, is_descending: selection.is_descending(), window_bytes };
-    let wanted = remaining.min((window_bytes / ITEM_BYTES) as u64) as usize;
+    let wanted = records_max.min((window_bytes / ITEM_BYTES) as u64) as usize;
     let mut window = Vec::new();
     for candidate in sorter.select(position, wanted)? {
         let key = if selection.request.keys_only { candidate.entry.key() } else { Vec::new() };

@@ -1,5 +1,7 @@
 //! Tests of files whose records are compressed with a dictionary.
 
+use kelson_base::proto::encode_records;
+
 use super::*;
 use crate::storage::data_file::compression::RecordCompressor;
 
@@ -121,6 +123,37 @@ fn records_read_together_equal_those_read_alone() {
             assert!(page.iter().map(RecordRef::must_load).eq(wanted.map(|(_, record)| record.clone())));
         }
     }
+}
+
+#[test]
+fn list_is_encoded_from_several_files_without_evicting_a_block() {
+    for options in modes() {
+        let disk = SimDisk::new();
+        let dir = open_large(&disk, &options);
+        let records = records_of((0..2 * RECORDS).map(|n| similar_value(n / RECORDS, n)));
+        let files = [write(&dir, &records[..RECORDS]).remove(0), write(&dir, &records[RECORDS..]).remove(0)];
+        dir.limit_cache(16 << 10);
+        files[0].read(&records[0].0).unwrap();
+        let hot_block = files[0].index.block_of(0);
+        let scattered = (0..records.len()).map(|n| n * 7 % records.len());
+        let mut expected = Vec::new();
+        scattered.clone().for_each(|n| prost::encoding::message::encode(2, &records[n].1, &mut expected));
+        let mut list: Vec<_> = scattered.map(|n| RecordRef::Stored(files[n / RECORDS].clone(), records[n].0)).collect();
+        assert!(encode_records(2, &list).unwrap() == expected);
+        assert!(files[0].cached(hot_block).is_some());
+
+        list.push(RecordRef::Stored(files[0].clone(), Version { checksum: 0, ..records[9].0 }));
+        assert!(encode_records(2, &list).is_err(), "a record is compared with its version");
+    }
+}
+
+#[test]
+fn previous_records_are_shared_but_stay_out_of_the_block_cache() {
+    let records = sized_records([5000].into_iter());
+    let file = write(&DataFiles::in_memory(), &records).remove(0);
+    let [first, second] = [(); 2].map(|()| PreviousRecords(file.clone()).read(&records[0].0).unwrap());
+    assert!(std::ptr::eq(first.as_bytes(), second.as_bytes()));
+    assert!(file.cached(file.index.block_of(0)).is_none());
 }
 
 #[test]

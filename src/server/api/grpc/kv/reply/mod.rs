@@ -284,7 +284,7 @@ impl Frames {
                     return Ok(piece);
                 }
                 Segment::List(field, mut list) => {
-                    let large = list.next_chunk(&self.source).await?.encode(field, &mut frame);
+                    let large = list.next_chunk(field, &self.source).await?.encode(field, &mut frame);
                     if !list.is_finished() {
                         segments.push_front(Segment::List(field, list));
                     }

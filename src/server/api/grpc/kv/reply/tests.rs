@@ -93,7 +93,28 @@ async fn nested_txn_is_encoded_as_prost_does_with_any_budget() {
         let reply = async || Reply::from_applied(response.clone(), &context, extract).await.unwrap();
         assert!(message(&[], reply().await.into_body().unwrap()).await == expected.encode_to_vec());
         assert!(reply().await.load().await.unwrap() == expected);
-        assert_eq!(context.response_budget.bytes() + context.response_budget.cache().bytes(), 0);
+        assert_eq!(context.response_budget.bytes() + context.response_budget.cached_bytes(), 0);
+    }
+}
+
+#[tokio::test]
+async fn stalled_lists_read_ahead_only_within_half_of_the_budget() {
+    const BUDGET: usize = 2 << 20;
+    let sizes: Vec<_> = (0..300).map(|key| if key % 100 == 60 { 400_000 } else { 10_000 }).collect();
+    let context = ReadContext::new(store(&sizes), ResponseBudget::new(BUDGET));
+    let mut stalled = Vec::new();
+    for _ in 0..10 {
+        let (mut start, mut body) = (Vec::new(), list(&context, &all()));
+        while start.len() < 300_000 {
+            start.extend(next_frame(&mut body).await);
+        }
+        stalled.push((start, body));
+    }
+    // A batch that is being read is charged twice for a moment.
+    assert!((BUDGET / 8..BUDGET).contains(&context.response_budget.bytes()));
+    let expected = context.store.view().range(&all()).unwrap().encode_to_vec();
+    for (start, body) in stalled {
+        assert!(message(&start, body).await == expected);
     }
 }
 
@@ -137,13 +158,30 @@ async fn stalled_readers_of_large_values_share_a_bounded_cache() {
             assert!(start.len() < 10_000);
             stalled.push((start, body));
         }
-        assert!(context.response_budget.cache().bytes() <= 4 << 20);
+        assert!(context.response_budget.cached_bytes() <= 8 << 20);
         let expected = context.store.view().range(&all()).unwrap().encode_to_vec();
         for (start, body) in stalled {
             assert!(message(&start, body).await == expected);
         }
     })
     .await;
+}
+
+#[tokio::test]
+async fn only_an_evicted_reader_of_a_large_value_has_to_wait_for_a_turn() {
+    let context = ReadContext::new(store(&[1 << 20]), ResponseBudget::new(0));
+    let budget = &context.response_budget;
+    let expected = context.store.view().range(&all()).unwrap().encode_to_vec();
+    let turn = budget.turns().wait_for_turn(usize::MAX / 2).await;
+    assert!(message(&[], list(&context, &all())).await == expected);
+
+    let mut body = list(&context, &all());
+    let start = [next_frame(&mut body).await, next_frame(&mut body).await].concat();
+    drop(budget.cache().park(vec![0; kelson_base::memory_budget::RESPONSE_CACHE.bytes()].into()));
+    assert!(futures_util::poll!(body.frame()).is_pending());
+    assert_eq!(budget.cache().bytes(), 0);
+    drop(turn);
+    assert!(message(&start, body).await == expected);
 }
 
 #[tokio::test]

@@ -1,8 +1,7 @@
 //! Response stream of the KV service's `RangeStream`: a range at a fixed revision, in many messages.
 //!
-//! There is no read-ahead; HTTP/2 flow control decides when the next message is read. A message holds
-//! the records of one frame, or one larger record. Between two messages the stream holds only its
-//! cursor, so it fails if its revision is compacted, as in etcd.
+//! A message holds the records of one frame, or one larger record. Between two messages the stream
+//! does not hold its revision, so it fails if its revision is compacted, as in etcd.
 
 use std::sync::Arc;
 
@@ -81,7 +80,7 @@ impl RangeStream {
     async fn begin_message(&mut self) -> Result<Bytes, Error> {
         self.context.wait_for_index().await?;
         let source = self.hold_revision()?;
-        let chunk = self.list.next_chunk(&source).await?;
+        let chunk = self.list.next_chunk(2, &source).await?;
         let mut after_records = self.last.take_if(|_| self.list.is_finished()).unwrap_or_default();
         let before_records = pb::RangeResponse { header: after_records.header.take(), ..Default::default() };
         self.tail = after_records.encode_to_vec().into();

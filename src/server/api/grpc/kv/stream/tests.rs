@@ -39,8 +39,12 @@ fn full_range() -> pb::RangeRequest {
 type Messages = tonic::Streaming<pb::RangeStreamResponse>;
 
 async fn stream(store: &Arc<Store>, request: pb::RangeRequest) -> Result<Messages, Error> {
+    stream_with_budget(store, request, 500_000).await
+}
+
+async fn stream_with_budget(store: &Arc<Store>, request: pb::RangeRequest, bytes: usize) -> Result<Messages, Error> {
     let header = |revision| pb::ResponseHeader { revision, ..Default::default() };
-    let context = ReadContext::new(store.clone(), ResponseBudget::new(500_000));
+    let context = ReadContext::new(store.clone(), ResponseBudget::new(bytes));
     let body = RangeStream::start(&context, |_, _| Ok(()), header, request).await?.into_body().unwrap();
     let decoder = Codec::<(), pb::RangeStreamResponse>::default().decoder();
     Ok(Messages::new_response(decoder, body, http::StatusCode::OK, None, None))
@@ -90,8 +94,11 @@ async fn merged_messages_equal_the_range_response() {
     ];
     for request in requests {
         let expected = pb::RangeResponse { header, ..store.view().range(&request).unwrap() };
-        let messages = collect(stream(&store, request.clone()).await.unwrap()).await;
-        assert!(join(messages) == expected, "{request:?}");
+        // Only the larger budget has room for batches.
+        for budget in [500_000, 4 << 20] {
+            let messages = collect(stream_with_budget(&store, request.clone(), budget).await.unwrap()).await;
+            assert!(join(messages) == expected, "{request:?}");
+        }
     }
 }
 
