@@ -3,6 +3,7 @@
 //!
 //! Run with `cargo bench --bench watch`. Prints CPU nanoseconds per delivery.
 
+use std::ops::RangeInclusive;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -20,8 +21,8 @@ use kelson_base::proto::etcdserverpb::watch_request::RequestUnion;
 use kelson_base::proto::etcdserverpb::watch_server::WatchServer;
 use kelson_base::proto::{Put, Record, RecordRef, Version};
 use kelson_server::api::grpc::watch::WatchService;
-use kelson_store::state::{Change, ChangeKind, EventBatch};
-use kelson_store::watch::{CompactedAt, HeldRevision, History, Hub, Options, StreamOptions};
+use kelson_store::state::{Change, ChangeKind, ChangeList, EventBatch, ListLimits, ReadLimits};
+use kelson_store::watch::{CompactedAt, HeldRevision, History, Hub, KeyRange, Options, StreamOptions};
 use prost::Message;
 use tonic::Status;
 
@@ -40,6 +41,19 @@ impl History for Tip {
 
     fn history(&self, _: i64, _: i64, _: usize, _: usize) -> Result<Vec<Arc<EventBatch>>, CompactedAt> {
         Ok(Vec::new())
+    }
+
+    fn list_changes(
+        &self,
+        _: &KeyRange,
+        revisions: RangeInclusive<i64>,
+        _: ListLimits,
+    ) -> Result<Option<ChangeList>, CompactedAt> {
+        Ok(Some(ChangeList { from: *revisions.start(), to: *revisions.end(), ..ChangeList::default() }))
+    }
+
+    fn read_changes(&self, _: &[Version], _: ReadLimits, _: bool) -> Option<Vec<Arc<EventBatch>>> {
+        None
     }
 
     fn locate(&self, _: &[u8], _: Version) -> Option<RecordRef> {

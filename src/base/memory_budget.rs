@@ -66,8 +66,6 @@ pub const SORTED_VERSIONS: MemoryBudget = MemoryBudget::new(32, MIB, u64::MAX);
 pub const SNAPSHOT_CHUNKS: MemoryBudget = MemoryBudget::new(256, MIB, 4 * MIB);
 /// The history that one flush writes.
 pub const FLUSH: MemoryBudget = MemoryBudget::new(32, MIB, 16 * MIB);
-/// The index of changed keys that resuming watchers share.
-pub const WATCH_CHANGE_INDEX: MemoryBudget = MemoryBudget::new(16, 0, 256 * MIB);
 /// The values that `ignore_value` puts in flight copy.
 pub const COPIED_VALUES: MemoryBudget = MemoryBudget::new(32, 4 * MIB, 4096 * MIB);
 /// Unread lists of all leases.

@@ -85,6 +85,8 @@ mutants! {
     WrongPrev = "wrong-prev",
     /// A progress notification is sent while a watcher on the stream is unsynced.
     EarlyProgress = "early-progress",
+    /// A volunteered progress notification names the next revision.
+    VolunteersAhead = "volunteers-ahead",
     /// Compaction drops the version that is visible at the compacted revision.
     CompactionTooMuch = "compaction-too-much",
     /// Watch filters are ignored.

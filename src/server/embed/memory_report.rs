@@ -33,7 +33,7 @@ pub(crate) fn register(
             ("history", history_bytes),
             ("leases", lease_bytes),
             ("log", wal.cache_bytes + wal.offset_table_bytes),
-            ("watchers", hub.watchers() as u64 * WATCHER_BYTES + hub.change_index_bytes() as u64),
+            ("watchers", hub.watchers() as u64 * WATCHER_BYTES + hub.large_event_bytes() as u64),
             ("connections", clients.in_use() as u64 * CONNECTION_BYTES),
             ("requests", request_budget.bytes() as u64),
             (

@@ -1,12 +1,15 @@
 //! Sends one large revision to one watcher, a chunk at a time. Driven by `stream`.
 //!
-//! While its client does not read, a cursor holds a position and at most one chunk.
+//! While its client does not read, a cursor holds a position and at most one chunk. If a large event
+//! leaves the page cache while it is being sent, the cursor waits for a turn in a response cache.
 
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use kelson_base::file_reads::{self, ReadKind};
 use kelson_base::proto::etcdserverpb as pb;
 use kelson_base::tunable::Tunable;
@@ -18,6 +21,7 @@ use super::hub::Hub;
 use super::page_cache::SharedPages;
 use super::pages::{Page, Selection};
 use super::part::Part;
+use crate::response_cache::Parked;
 
 /// The size of a chunk, and of a page with several events.
 const CHUNK_BYTES: Tunable<usize> = Tunable::small_in_simulation(64 << 10, 48);
@@ -45,6 +49,8 @@ pub(super) struct Cursor {
     /// The chunk at `position`, if it has been read.
     chunk: Option<Bytes>,
     reading: Option<oneshot::Receiver<Result<Option<Bytes>, Failure>>>,
+    /// Precedes a read in the middle of a page.
+    turn: Option<BoxFuture<'static, Parked>>,
 }
 
 #[derive(Clone)]
@@ -53,6 +59,8 @@ struct Position {
     shared: Arc<SharedPages>,
     page: usize,
     offset: usize,
+    /// The place of this page, if it had to be read again.
+    parked: Option<Arc<Parked>>,
 }
 
 impl Cursor {
@@ -64,8 +72,8 @@ impl Cursor {
         envelope: pb::WatchResponse,
     ) -> Self {
         let shared = hub.page_cache.open(selection, CHUNK_BYTES.get().min(hub.options.fragment_bytes / 2));
-        let position = Position { revision, shared, page: 0, offset: 0 };
-        Self { envelope, events_sent: 0, position, response_end: 0, chunk: None, reading: None }
+        let position = Position { revision, shared, page: 0, offset: 0, parked: None };
+        Self { envelope, events_sent: 0, position, response_end: 0, chunk: None, reading: None, turn: None }
     }
 
     /// Returns the events that the cursor sends.
@@ -83,6 +91,11 @@ impl Cursor {
     ) -> Poll<Result<Option<Part>, Failure>> {
         let shared = self.position.shared.clone();
         loop {
+            if let Some(turn) = &mut self.turn {
+                self.position.parked = Some(Arc::new(ready!(turn.poll_unpin(cx))));
+                self.turn = None;
+                self.start_read(hub);
+            }
             if let Some(reading) = &mut self.reading {
                 let result = ready!(Pin::new(reading).poll(cx));
                 self.reading = None;
@@ -99,11 +112,19 @@ impl Cursor {
                     self.position.advance(chunk.len(), page);
                     return Poll::Ready(Ok(Some(Part::Events(chunk))));
                 }
+                if self.position.offset > 0 {
+                    self.turn = Some(hub.large_events.wait_for_turn(page.bytes).boxed());
+                    continue;
+                }
             }
-            let position = self.position.clone();
-            let hub = hub.clone();
-            self.reading = Some(file_reads::read(ReadKind::History, move || position.read_chunk(&hub)));
+            self.start_read(hub);
         }
+    }
+
+    fn start_read(&mut self, hub: &Arc<Hub>) {
+        let position = self.position.clone();
+        let hub = hub.clone();
+        self.reading = Some(file_reads::read(ReadKind::History, move || position.read_chunk(&hub)));
     }
 
     fn begin_response(&mut self, rest: &[Page], fragment_bytes: usize) -> Part {
@@ -131,11 +152,13 @@ impl Position {
         if self.offset == page.bytes {
             self.page += 1;
             self.offset = 0;
+            self.parked = None;
         }
     }
 
     fn cached_chunk(&self, hub: &Hub) -> Option<Bytes> {
-        self.shared.encoded(self.page).map(|encoded| self.chunk_of(encoded, hub))
+        let parked = self.parked.as_ref().and_then(|parked| parked.get());
+        parked.or_else(|| self.shared.encoded(self.page)).map(|encoded| self.chunk_of(encoded, hub))
     }
 
     fn chunk_of(&self, page: Bytes, hub: &Hub) -> Bytes {
@@ -152,14 +175,20 @@ impl Position {
         let pages = &self.shared.pages;
         pages.measure_step(&*self.revision).ok_or(Failure::Evicted)?;
         let Some(page) = pages.get().and_then(|pages| pages.get(self.page)) else { return Ok(None) };
-        if let Some(chunk) = self.cached_chunk(hub) {
-            return Ok(Some(chunk));
-        }
-        let Some(encoded) = pages.encode(page, &*self.revision) else {
-            hub.page_cache.invalidate(&pages.selection);
-            return Err(Failure::Evicted);
+        let encoded = match self.shared.encoded(self.page) {
+            Some(encoded) => encoded,
+            None => {
+                let Some(encoded) = pages.encode(page, &*self.revision) else {
+                    hub.page_cache.invalidate(&pages.selection);
+                    return Err(Failure::Evicted);
+                };
+                hub.page_cache.insert(&self.shared, self.page, encoded.clone(), hub.options.window_bytes_max);
+                encoded
+            }
         };
-        hub.page_cache.insert(&self.shared, self.page, encoded.clone(), hub.options.window_bytes_max);
+        if let Some(parked) = &self.parked {
+            parked.put(encoded.clone());
+        }
         Ok(Some(self.chunk_of(encoded, hub)))
     }
 }

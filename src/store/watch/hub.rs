@@ -11,17 +11,18 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::task::Waker;
 
 use futures_util::Stream;
+use kelson_base::memory_budget;
 use kelson_base::proto::etcdserverpb as pb;
 use parking_lot::{Mutex, MutexGuard};
 use slab::Slab;
 use tonic::Status;
 
-use super::change_index::ChangeIndex;
 use super::group::{Counters, Entry, Group, Inbox};
 use super::page_cache::PageCache;
 use super::range_index::{KeyRange, RangeIndex};
 use super::unclaimed::UnclaimedSlices;
 use super::{History, Options, WatchStream};
+use crate::response_cache::ResponseCache;
 use crate::state::{BulkDeletes, Change, EventBatch};
 
 /// Builds the response header for a revision.
@@ -31,8 +32,6 @@ type HeaderFn = dyn Fn(i64) -> pb::ResponseHeader + Send + Sync;
 const UNSUBSCRIBES_PER_LOCK: usize = 64;
 /// The groups that [`Hub::for_each_range`] visits before it releases the registry to the writer.
 const VISITS_PER_LOCK: usize = 1024;
-/// The revisions between two checks for compacted parts of the change index.
-const REVISIONS_PER_PRUNE: i64 = 256;
 /// The size of a slice, a response in memory and a chunk while the hub is congested.
 const CONGESTED_BYTES: usize = 8 << 10;
 
@@ -63,9 +62,10 @@ pub struct Hub {
     pub(super) history: Arc<dyn History>,
     pub(super) header: Box<HeaderFn>,
     pub(super) options: Options,
-    pub(super) change_index: ChangeIndex,
     pub(super) unclaimed: UnclaimedSlices,
     pub(super) page_cache: PageCache,
+    /// The large events whose pages were evicted while cursors were sending them.
+    pub(super) large_events: ResponseCache,
     pub(super) counters: Arc<Counters>,
     /// Every batch up to this revision has been pushed to the groups. It is written under the
     /// registry lock, after the groups and inboxes. A stream that reads it and then finds its inbox
@@ -155,15 +155,14 @@ impl Hub {
         options: Options,
     ) -> Self {
         let published = AtomicI64::new(history.revision());
-        let (counters, change_index) = (Arc::default(), ChangeIndex::new(options.change_index_bytes_max));
         Self {
             history,
             header: Box::new(header),
             options,
-            change_index,
             unclaimed: UnclaimedSlices::default(),
             page_cache: PageCache::default(),
-            counters,
+            large_events: ResponseCache::new(memory_budget::RESPONSE_CACHE.bytes()),
+            counters: Arc::default(),
             published,
             is_congested: AtomicBool::new(false),
             registry: Mutex::default(),
@@ -180,7 +179,6 @@ impl Hub {
         let mut wakers = Vec::new();
         let mut registry = self.registry.lock();
         let mut published = self.published.load(Ordering::Relaxed);
-        let is_prune_due = revision / REVISIONS_PER_PRUNE > published / REVISIONS_PER_PRUNE;
         for batch in batches {
             if batch.revision <= published {
                 continue;
@@ -203,9 +201,6 @@ impl Hub {
         registry.notify_revision_waiters(published, &mut wakers);
         drop(registry);
         wakers.into_iter().for_each(Waker::wake);
-        if is_prune_due {
-            self.change_index.prune(self.history.compact_revision());
-        }
     }
 
     /// Returns true if `keys` match more than `ranges_max` watched ranges in total. A range counts
@@ -317,9 +312,9 @@ impl Hub {
         self.counters.unsynced.load(Ordering::Relaxed)
     }
 
-    /// Returns the memory used by the change index.
-    pub fn change_index_bytes(&self) -> usize {
-        self.change_index.bytes()
+    /// Returns the memory of the large events that are being sent.
+    pub fn large_event_bytes(&self) -> usize {
+        self.large_events.bytes()
     }
 
     /// Returns the number of batches buffered in groups.

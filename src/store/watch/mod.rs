@@ -20,7 +20,6 @@
 //! A large revision is never in memory at once. Groups and the history yield a placeholder for it, and
 //! a `cursor` sends its events from the store.
 
-mod change_index;
 mod cursor;
 mod events;
 mod group;
@@ -41,19 +40,20 @@ mod unsynced;
 mod watch_set;
 mod watcher;
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use kelson_base::memory_budget;
 use kelson_base::proto::{RecordRef, Version};
 
-use crate::state::EventBatch;
-use crate::state::mvcc::history::ReadLimits;
+use crate::state::{ChangeList, EventBatch, ListLimits, ReadLimits};
 use held_revision::StoreRevision;
 
 pub use held_revision::HeldRevision;
 pub use hub::{AccessPolicy, Hub, StreamOptions};
 pub use part::Part;
+pub use range_index::KeyRange;
 pub use stream::WatchStream;
 
 /// The hub's interface to the store. Methods may be called from any thread, concurrently with the
@@ -104,11 +104,25 @@ pub trait History: Send + Sync {
         self.history(after, up_to, revisions_max, bytes_max)
     }
 
-    /// Returns the batches with revisions in `(after, up_to]`, reduced to the changes of the
-    /// distinct `keys`. Returns `None` if the caller must use [`History::history`] instead.
-    fn history_of_keys(&self, _keys: &[&[u8]], _after: i64, _up_to: i64) -> Option<Vec<Arc<EventBatch>>> {
-        None
-    }
+    /// Lists the first changes to `range` in `revisions`. Returns `None` if that takes too many steps.
+    ///
+    /// # Errors
+    /// Returns [`CompactedAt`] if `revisions` start below the compacted revision.
+    fn list_changes(
+        &self,
+        range: &KeyRange,
+        revisions: RangeInclusive<i64>,
+        limits: ListLimits,
+    ) -> Result<Option<ChangeList>, CompactedAt>;
+
+    /// Like [`History::history`], but reads only the listed `versions`. Returns `None` unless they are
+    /// all newer than the compacted revision.
+    fn read_changes(
+        &self,
+        versions: &[Version],
+        limits: ReadLimits,
+        needs_previous: bool,
+    ) -> Option<Vec<Arc<EventBatch>>>;
 
     /// Finds the record of a version of `key`. Returns `None` if it is compacted.
     fn locate(&self, key: &[u8], version: Version) -> Option<RecordRef>;
@@ -127,6 +141,10 @@ pub struct Options {
     /// The interval between a stream's progress notifications. Up to 10% jitter is added to spread
     /// the streams out.
     pub progress_interval: Duration,
+    /// The time after a progress request in which further notifications are volunteered.
+    pub volunteer_time: Duration,
+    /// The least time between two volunteered notifications to a watcher.
+    pub volunteer_interval: Duration,
     /// The size at which a response is split for watchers that enabled `fragment`. etcd uses
     /// `--max-request-bytes` plus 512 KiB.
     pub fragment_bytes: usize,
@@ -140,8 +158,6 @@ pub struct Options {
     pub slice_bytes_max: usize,
     /// The most record bytes of a response that is built in memory. A cursor sends a larger revision.
     pub response_bytes_max: usize,
-    /// The size of the index through which unsynced watchers share their history reads.
-    pub change_index_bytes_max: usize,
 }
 
 /// The most revisions in one response, as in etcd.
@@ -153,12 +169,14 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             progress_interval: Duration::from_secs(600),
+            // kube-apiserver's `progressRequestPeriod`.
+            volunteer_time: Duration::from_millis(100),
+            volunteer_interval: Duration::from_millis(5),
             fragment_bytes: 2 << 20,
             watchers_per_stream_max: 1_000_000,
             window_bytes_max: memory_budget::WATCH_WINDOW.bytes(),
             slice_bytes_max: SLICE_BYTES_MAX.min(memory_budget::WATCH_RESPONSE.bytes() / 2),
             response_bytes_max: memory_budget::WATCH_RESPONSE.bytes(),
-            change_index_bytes_max: memory_budget::WATCH_CHANGE_INDEX.bytes(),
         }
     }
 }
@@ -202,8 +220,27 @@ impl History for crate::state::Store {
             .map_err(|compacted| CompactedAt(compacted.0))
     }
 
-    fn history_of_keys(&self, keys: &[&[u8]], after: i64, up_to: i64) -> Option<Vec<Arc<EventBatch>>> {
-        self.view().history_of_keys(keys, after, up_to)
+    fn list_changes(
+        &self,
+        range: &KeyRange,
+        revisions: RangeInclusive<i64>,
+        limits: ListLimits,
+    ) -> Result<Option<ChangeList>, CompactedAt> {
+        let view = self.view();
+        if *revisions.start() < view.compact_revision() {
+            return Err(CompactedAt(view.compact_revision()));
+        }
+        let (key, range_end) = range.to_request();
+        Ok(view.list_changes(key, range_end, revisions, limits))
+    }
+
+    fn read_changes(
+        &self,
+        versions: &[Version],
+        limits: ReadLimits,
+        needs_previous: bool,
+    ) -> Option<Vec<Arc<EventBatch>>> {
+        self.view().read_changes(versions, limits, needs_previous)
     }
 
     fn locate(&self, key: &[u8], version: Version) -> Option<RecordRef> {

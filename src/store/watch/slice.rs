@@ -1,168 +1,133 @@
 //! Reads the next slice of history for an unsynced watcher. Called by `unsynced`.
 //!
-//! | The watcher's next revisions | Read |
-//! |---|---|
-//! | Are not in the change index | A scan of the history, which is then indexed |
-//! | Have many changes in its range | A scan of the history |
-//! | Have few changes in its range | Only the keys that changed |
-//! | Have none | Nothing |
-//! | Start with a large revision | Only its placeholder; a `cursor` reads the rest |
+//! The key index gives a [`ChangeList`] of the watcher's range, which lasts for several slices, and
+//! only those records are read. If the range has many keys and many changes, one search per list
+//! would take quadratic time. After a list, the watcher therefore scans the history until it has
+//! wasted as much on other ranges' changes as the search has cost. Its total cost is then at most
+//! about twice that of the better way.
 
 use std::sync::Arc;
 
-use super::change_index::{Lookup, Segment};
+use kelson_base::proto::Version;
+
 use super::hub::Hub;
-use super::query::{Query, Slice};
+use super::query::{Query, RangeChanges, Slice};
 use super::{CompactedAt, SLICE_REVISIONS_MAX};
-use crate::state::{Change, EventBatch, SharedBatch};
+use crate::state::{EventBatch, ListLimits, ReadLimits, SharedBatch};
 
-/// The most segments of the change index that one slice covers.
-const SEGMENTS_MAX: usize = 64;
-/// A scan is cheaper than lookups by key if more than one in this many changes match.
-const SCAN_RATIO: usize = 4;
-/// Cost of reading a change or of searching a segment, in the units of a stream's work budget.
+/// Cost of reading a change, in the units of a stream's work budget.
 const READ_COST: usize = 20;
-/// A large revision's keys are indexed if they take at most this memory, and its records this size.
-const INDEXED_KEY_BYTES_MAX: usize = 128 << 10;
-const INDEXED_RECORD_BYTES_MAX: usize = 16 << 20;
+/// The steps of a search on the stream's own thread, which take about 50 µs.
+const INLINE_STEPS_MAX: usize = 2048;
+/// Cost of such a search. Most take far fewer steps.
+const SEARCH_COST: usize = 500;
+/// Scanning a change costs as much as this many steps of a search, and one more for each
+/// [`SCANNED_BYTES_PER_STEP`].
+const STEPS_PER_SCANNED_CHANGE: usize = 8;
+const SCANNED_BYTES_PER_STEP: usize = 64;
 
-/// Reads a slice, and adds the work to `cost`. Returns `None` if it has only extended the change
-/// index, in which case the caller tries again.
-///
-/// # Errors
-/// Returns [`CompactedAt`] if the query's first revision has been compacted.
-pub(super) fn read(hub: &Hub, query: Query, cost: &mut usize) -> Result<Option<Slice>, CompactedAt> {
-    let published_revision = hub.published();
-    let span = Reader { hub, query: &query, published_revision, cost }.read()?;
-    Ok(span.map(|(to, batches)| Slice { query, to, published_revision, batches }))
+/// Reads one slice.
+pub(super) struct Reader<'a> {
+    pub hub: &'a Hub,
+    /// The list of an earlier read. It is replaced unless it serves this one too.
+    pub changes: &'a mut Option<RangeChanges>,
+    /// False on a stream's own thread.
+    pub may_block: bool,
+    /// The work is added to this.
+    pub cost: &'a mut usize,
 }
 
-/// The last revision that a read covers, and its batches.
-type Span = (i64, Vec<SharedBatch>);
-
-struct Reader<'a> {
-    hub: &'a Hub,
-    query: &'a Query,
-    published_revision: i64,
-    cost: &'a mut usize,
+/// The reason why a read has no result.
+#[derive(Debug)]
+pub(super) enum Failure {
+    /// The query's first revision has been compacted.
+    Compacted(CompactedAt),
+    /// The read needs the data files or a long search.
+    WouldBlock,
 }
 
 impl Reader<'_> {
-    fn read(&mut self) -> Result<Option<Span>, CompactedAt> {
-        let (index, &Query { ref range, from, prev_kv, compacted }) = (&self.hub.change_index, self.query);
-        if from > self.published_revision {
-            return Ok(Some((from - 1, Vec::new())));
+    /// Reads the first events of `query`.
+    pub(crate) fn read(&mut self, query: Query) -> Result<Slice, Failure> {
+        let published_revision = self.hub.published();
+        let from = query.from;
+        let empty = Slice { query, to: from - 1, published_revision, batches: Vec::new(), scan_steps: 0 };
+        if from > published_revision {
+            return Ok(empty);
         }
-        if from < compacted {
-            return self.scan(from, i64::MAX, prev_kv).map(Some);
+        let listed = self.changes.as_ref().filter(|changes| changes.cover(&empty.query.range, from));
+        if from < empty.query.compacted || (listed.is_none() && empty.query.scan_steps > 0) {
+            return self.scan(empty, published_revision);
         }
-        let (mut segments, mut next, mut matches) = (Vec::new(), from, 0);
-        while next <= self.published_revision && segments.len() < SEGMENTS_MAX && matches < SLICE_REVISIONS_MAX {
-            let segment = match index.get(next) {
-                Lookup::Indexed(segment) if !segment.needs_cursor(range) => segment,
-                Lookup::Indexed(segment) if next == from => {
-                    return Ok(Some((segment.to, vec![Arc::new(EventBatch::placeholder(segment.to))])));
-                }
-                Lookup::Gap { to } if next == from => {
-                    let (to, batches) = self.scan(from, to, prev_kv)?;
-                    self.insert(from, to, &batches);
-                    return Ok(Some((to, batches)));
-                }
-                // Without this, every stream would send a small response for each new segment.
-                Lookup::Gap { to } if self.index_ahead(next, to) => return Ok(None),
-                Lookup::Indexed(_) | Lookup::Gap { .. } => break,
-            };
-            *self.cost += READ_COST;
-            let count = segment.matches(range).len();
-            if next == from && count * SCAN_RATIO > segment.change_count() {
-                return self.scan(from, segment.to, prev_kv).map(Some);
-            }
-            (next, matches) = (segment.to + 1, matches + count);
-            segments.push(segment);
+        if !self.may_block && self.hub.history.is_unloaded() {
+            return Err(Failure::WouldBlock);
         }
-        self.read_matches(&segments, self.published_revision.min(next - 1)).map(Some)
+        let list = match listed {
+            Some(changes) => changes.list.clone(),
+            None => self.changes.insert(self.search(&empty)?).list.clone(),
+        };
+        *self.cost += SEARCH_COST;
+        let empty = Slice { scan_steps: list.repeated_steps.try_into().unwrap_or(u32::MAX), ..empty };
+        let unread = &list.versions[list.versions.partition_point(|version| version.main < from)..];
+        let Some((first, last)) = unread.first().zip(unread.last()) else {
+            let placeholder = list.is_too_large.then(|| Arc::new(EventBatch::placeholder(list.to)));
+            return Ok(Slice { to: list.to, batches: placeholder.into_iter().collect(), ..empty });
+        };
+        self.check_blocking(first.main)?;
+        let Some(batches) = self.hub.history.read_changes(unread, self.limits(), empty.query.prev_kv) else {
+            // Only a scan can tell what is left of the compacted revision.
+            return self.scan(Slice { to: first.main - 1, ..empty }, published_revision);
+        };
+        self.charge(&batches);
+        let to = batches.last().map(|batch| batch.revision).filter(|to| *to < last.main).unwrap_or(list.to);
+        Ok(Slice { to, batches, ..empty })
     }
 
-    /// Indexes the start of the gap `from..=to`. Returns true if the index has grown.
-    fn index_ahead(&mut self, from: i64, to: i64) -> bool {
-        let index = &self.hub.change_index;
-        // After a concurrent compaction, the watcher's next read reports the error.
-        index.has_free_space() && self.scan(from, to, false).is_ok_and(|(to, batches)| self.insert(from, to, &batches))
+    fn search(&self, Slice { query, published_revision, .. }: &Slice) -> Result<RangeChanges, Failure> {
+        // A list takes as much memory as a slice.
+        let changes_max = (self.limits().bytes_max / size_of::<Version>()).max(1);
+        let limits = ListLimits { changes_max, steps_max: if self.may_block { usize::MAX } else { INLINE_STEPS_MAX } };
+        let list = self.hub.history.list_changes(&query.range, query.from..=*published_revision, limits);
+        let list = list.map_err(Failure::Compacted)?.ok_or(Failure::WouldBlock)?;
+        Ok(RangeChanges { range: query.range.clone(), list: Arc::new(list) })
     }
 
-    /// Indexes the result of a scan. Returns true if the index has grown.
-    fn insert(&self, from: i64, to: i64, batches: &[SharedBatch]) -> bool {
-        let index = &self.hub.change_index;
-        if batches.iter().any(|batch| batch.is_placeholder()) {
-            index.insert_placeholder(from, to, &self.few_keys(to).unwrap_or_default())
-        } else {
-            index.insert(from, to, batches)
+    /// Extends the `empty` slice by all changes of the next revisions, at most through `to`.
+    fn scan(&mut self, empty: Slice, to: i64) -> Result<Slice, Failure> {
+        let (history, bytes_max) = (&self.hub.history, self.limits().bytes_max);
+        if empty.to + 1 >= empty.query.compacted {
+            self.check_blocking(empty.to + 1)?;
         }
+        let batches = match empty.query.prev_kv {
+            true => history.history(empty.to, to, SLICE_REVISIONS_MAX, bytes_max),
+            false => history.history_without_previous(empty.to, to, SLICE_REVISIONS_MAX, bytes_max),
+        };
+        let batches = batches.map_err(Failure::Compacted)?;
+        self.charge(&batches);
+        let changes = batches.iter().flat_map(|batch| &batch.changes);
+        let others = changes.filter(|change| !empty.query.range.contains(change.record.key()));
+        let wasted_steps = match batches.first().is_some_and(|batch| batch.is_placeholder()) {
+            true => self.limits().batch_bytes_max / SCANNED_BYTES_PER_STEP,
+            false => others.map(|other| STEPS_PER_SCANNED_CHANGE + other.record.size() / SCANNED_BYTES_PER_STEP).sum(),
+        };
+        let scan_steps = (empty.query.scan_steps as usize).saturating_sub(wasted_steps) as u32;
+        Ok(Slice { to: batches.last().map_or(to, |last| last.revision), batches, scan_steps, ..empty })
     }
 
-    /// Returns the keys of a revision that is large only because of its values.
-    fn few_keys(&self, revision: i64) -> Option<Vec<Vec<u8>>> {
-        let held = self.hub.history.clone().hold(revision)?;
-        let mut keys = Vec::new();
-        let mut next_sub = 0;
-        let mut key_bytes = 0;
-        let mut record_bytes = 0;
-        while key_bytes <= INDEXED_KEY_BYTES_MAX && record_bytes <= INDEXED_RECORD_BYTES_MAX {
-            let part = held.read_part(next_sub..u32::MAX, false)?;
-            if part.is_empty() {
-                return Some(keys);
-            }
-            for (sub, change) in part {
-                next_sub = sub + 1;
-                key_bytes += Change::OVERHEAD_BYTES + change.record.key().len();
-                record_bytes += change.record.size();
-                keys.push(change.record.key().to_vec());
-            }
-        }
-        None
+    fn check_blocking(&self, revision: i64) -> Result<(), Failure> {
+        if self.may_block || self.hub.history.is_in_memory(revision - 1) { Ok(()) } else { Err(Failure::WouldBlock) }
     }
 
-    /// Reads the query's first changes in `segments`, which are contiguous through `to`.
-    fn read_matches(&mut self, segments: &[Arc<Segment>], mut to: i64) -> Result<Span, CompactedAt> {
-        let &Query { ref range, from, prev_kv, compacted } = self.query;
-        let matches = segments.iter().flat_map(|segment| segment.matches(range));
-        let mut matches: Vec<_> = matches.filter(|change| (from..=to).contains(&change.revision)).collect();
-        matches.sort_unstable_by_key(|change| change.revision);
-        let Some(first) = matches.first().map(|change| change.revision) else { return Ok((to, Vec::new())) };
-        if first == compacted {
-            return self.scan(first, first, prev_kv);
-        }
-        let (mut keys, mut bytes) = (Vec::new(), 0);
-        for changes in matches.chunk_by(|a, b| a.revision == b.revision) {
-            keys.extend(changes.iter().map(|change| change.key));
-            bytes += changes.iter().map(|change| change.record_bytes).sum::<usize>();
-            if keys.len() >= SLICE_REVISIONS_MAX || bytes >= self.hub.limit_bytes(self.hub.options.slice_bytes_max) {
-                to = changes[0].revision;
-                break;
-            }
-        }
-        self.charge(keys.len());
-        keys.sort_unstable();
-        keys.dedup();
-        match self.hub.history.history_of_keys(&keys, first - 1, to) {
-            Some(batches) => Ok((to, batches)),
-            None => self.scan(first, to, prev_kv),
+    fn limits(&self) -> ReadLimits {
+        ReadLimits {
+            up_to: i64::MAX,
+            revisions_max: SLICE_REVISIONS_MAX,
+            bytes_max: self.hub.limit_bytes(self.hub.options.slice_bytes_max),
+            batch_bytes_max: self.hub.limit_bytes(self.hub.options.response_bytes_max),
         }
     }
 
-    /// Reads all changes of the first revisions in `from..=to`.
-    fn scan(&mut self, from: i64, to: i64, prev_kv: bool) -> Result<Span, CompactedAt> {
-        let (history, bytes_max) = (&self.hub.history, self.hub.limit_bytes(self.hub.options.slice_bytes_max));
-        let to = to.min(self.published_revision);
-        let batches = match prev_kv {
-            true => history.history(from - 1, to, SLICE_REVISIONS_MAX, bytes_max),
-            false => history.history_without_previous(from - 1, to, SLICE_REVISIONS_MAX, bytes_max),
-        }?;
-        self.charge(batches.iter().map(|batch| batch.changes.len()).sum());
-        Ok((batches.last().map_or(to, |last| last.revision), batches))
-    }
-
-    fn charge(&mut self, changes: usize) {
-        *self.cost += changes * READ_COST;
+    fn charge(&mut self, batches: &[SharedBatch]) {
+        *self.cost += READ_COST * batches.iter().map(|batch| batch.changes.len()).sum::<usize>();
     }
 }

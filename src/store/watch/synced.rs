@@ -56,6 +56,11 @@ pub(super) enum Step {
 }
 
 impl SyncedDispatcher {
+    /// Returns the revision of the last [`Step::Idle`].
+    pub(crate) fn delivered_revision(&self) -> i64 {
+        self.delivered_revision
+    }
+
     /// Serves the next watcher.
     ///
     /// # Errors

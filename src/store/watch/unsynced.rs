@@ -2,7 +2,8 @@
 //! that its group no longer buffers. Driven by `watch::stream`.
 //!
 //! Watchers are served round-robin, one slice at a time. A stream holds only its latest slice,
-//! which consecutive watchers with the same query share.
+//! which consecutive watchers with the same query share, and its latest list of changes. A watcher
+//! keeps its turn until it has used up that list.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -17,10 +18,10 @@ use super::CompactedAt;
 use super::events::Events;
 use super::group::CursorStatus;
 use super::hub::Hub;
-use super::query::{Query, Slice};
-use super::slice;
+use super::query::{Query, RangeChanges, Slice};
+use super::slice::{Failure, Reader};
 use super::unclaimed::Slot;
-use super::watch_set::WatchSet;
+use super::watch_set::{Subscription, WatchSet};
 use super::watcher::{Payload, Watcher};
 
 /// Number of stale queue entries that is too small to justify pruning.
@@ -29,12 +30,23 @@ const STALE_MIN: usize = 64;
 /// Round-robin queue of a stream's unsynced watchers.
 #[derive(Default)]
 pub(super) struct UnsyncedQueue {
-    /// `(watch ID, serial)` in service order. An entry is stale, and skipped, if its watcher has
-    /// been removed or is synced.
-    queue: VecDeque<(i64, u32)>,
+    /// In service order. An entry is stale, and skipped, if its watcher has been removed or is synced.
+    queue: VecDeque<Waiting>,
+    /// The watchers that have received `slice` and keep their turn.
+    served: Vec<Waiting>,
     slice: Option<Slice>,
+    changes: Option<RangeChanges>,
     /// The read of the first watcher's slice, if it needs the data files.
     reading: Option<oneshot::Receiver<Arc<Slot>>>,
+}
+
+/// An entry of the queue.
+#[derive(Clone, Copy)]
+struct Waiting {
+    id: i64,
+    serial: u32,
+    /// See [`Query::scan_steps`].
+    scan_steps: u32,
 }
 
 /// Outcome of [`UnsyncedQueue::step`].
@@ -53,14 +65,14 @@ pub(super) enum Step {
 impl UnsyncedQueue {
     /// Appends a watcher to the queue.
     pub(crate) fn push(&mut self, id: i64, serial: u32) {
-        self.queue.push_back((id, serial));
+        self.queue.push_back(Waiting { id, serial, scan_steps: 0 });
     }
 
     /// Drops stale entries once they outnumber live entries, so that create/cancel churn cannot
     /// grow the queue without bound.
     pub(crate) fn prune(&mut self, set: &WatchSet) {
         if self.queue.len() > 2 * set.unsynced_count() + STALE_MIN {
-            self.queue.retain(|&(id, serial)| is_waiting(set, id, serial));
+            self.queue.retain(|waiting| is_waiting(set, waiting.id, waiting.serial));
         }
     }
 
@@ -84,7 +96,10 @@ impl UnsyncedQueue {
         if let Some(reading) = &mut self.reading {
             let result = ready!(Pin::new(reading).poll(cx));
             self.reading = None;
-            self.slice = result.map_err(|_| unreadable_status())?.lock().take();
+            if let Some((slice, changes)) = result.map_err(|_| unreadable_status())?.lock().take() {
+                self.slice = Some(slice);
+                self.changes = changes;
+            }
         }
         Poll::Ready(Ok(()))
     }
@@ -92,40 +107,38 @@ impl UnsyncedQueue {
     /// Serves the next watcher. If the watcher becomes synced and its group has events for it, its
     /// subscription ID is appended to `pending`.
     pub(crate) fn step(&mut self, hub: &Arc<Hub>, set: &mut WatchSet, pending: &mut VecDeque<usize>) -> Step {
-        let Some((id, serial)) = self.queue.pop_front() else {
+        let compacted = hub.history.compact_revision();
+        if !self.served.is_empty() && !self.next_shares_slice(set, compacted) {
+            self.served.drain(..).rev().for_each(|served| self.queue.push_front(served));
+        }
+        let Some(mut waiting @ Waiting { id, serial, scan_steps }) = self.queue.pop_front() else {
             // Most streams never use the queue again.
             *self = Self::default();
             return Step::Idle;
         };
         let Some((subscription_id, index)) = set.position(id) else { return Step::Advanced(1) };
         let subscription = &mut set.subscriptions[subscription_id];
+        let query = next_query(subscription, index, compacted, scan_steps);
         let watcher = &mut subscription.watchers[index];
         if watcher.serial != serial || watcher.synced {
             return Step::Advanced(1);
         }
-        let (range, from) = (&subscription.group.range, watcher.next_revision);
-        let compacted = hub.history.compact_revision();
-        let query = Query { range: range.clone(), from, prev_kv: watcher.flags.wants_prev_kv(), compacted };
+        let from = query.from;
         let mut changes = 1;
         // A slice that covers no revision would never advance the watcher.
         let shared = self.slice.take().filter(|slice| slice.query == query && slice.to >= from);
-        if shared.is_none() && from >= compacted && !hub.history.is_in_memory(from - 1) {
-            let hub = hub.clone();
-            // After a concurrent compaction, the next step reports the error.
-            let read = move || hub.unclaimed.insert(slice::read(&hub, query, &mut 0).ok().flatten());
-            self.reading = Some(file_reads::read(ReadKind::History, read));
-            self.queue.push_front((id, serial));
-            return Step::Advanced(changes);
-        }
-        let slice = match shared.map_or_else(|| slice::read(hub, query, &mut changes), |slice| Ok(Some(slice))) {
-            Ok(Some(slice)) => &*self.slice.insert(slice),
-            Ok(None) => {
-                self.queue.push_back((id, serial));
+        let mut reader = Reader { hub, changes: &mut self.changes, may_block: false, cost: &mut changes };
+        let slice = match shared.map_or_else(|| reader.read(query.clone()), Ok) {
+            Ok(slice) => &*self.slice.insert(slice),
+            Err(Failure::WouldBlock) => {
+                self.start_read(hub, query);
+                self.queue.push_front(waiting);
                 return Step::Advanced(changes);
             }
-            Err(compacted) => return Step::Compacted { id, compacted },
+            Err(Failure::Compacted(compacted)) => return Step::Compacted { id, compacted },
         };
         changes += slice.batches.iter().map(|batch| batch.changes.len()).sum::<usize>();
+        waiting.scan_steps = slice.scan_steps;
         let payload = advance(hub, watcher, slice);
         let revision = slice.published_revision;
         if self.queue.is_empty() {
@@ -138,7 +151,11 @@ impl UnsyncedQueue {
             CursorStatus::Unsynced
         };
         if status == CursorStatus::Unsynced {
-            self.queue.push_back((id, serial));
+            let range = &subscription.group.range;
+            match self.changes.as_ref().is_some_and(|changes| changes.cover(range, watcher.next_revision)) {
+                true => self.served.push(waiting),
+                false => self.queue.push_back(waiting),
+            }
         } else {
             watcher.synced = true;
             if status == CursorStatus::Pending {
@@ -152,6 +169,31 @@ impl UnsyncedQueue {
             Some(payload) => Step::Events { position: (subscription_id, index), payload, revision, changes },
         }
     }
+
+    fn next_shares_slice(&self, set: &WatchSet, compacted: i64) -> bool {
+        let Some((next, slice)) = self.queue.front().zip(self.slice.as_ref()) else { return false };
+        set.position(next.id).is_some_and(|(id, index)| {
+            slice.query == next_query(&set.subscriptions[id], index, compacted, next.scan_steps)
+        })
+    }
+
+    /// Reads the slice of `query` on the blocking pool.
+    fn start_read(&mut self, hub: &Arc<Hub>, query: Query) {
+        let hub = hub.clone();
+        let mut changes = self.changes.clone();
+        let read = move || {
+            // After a concurrent compaction, the next step reports the error.
+            let slice = Reader { hub: &hub, changes: &mut changes, may_block: true, cost: &mut 0 }.read(query).ok();
+            hub.unclaimed.insert(slice.map(|slice| (slice, changes)))
+        };
+        self.reading = Some(file_reads::read(ReadKind::History, read));
+    }
+}
+
+/// Returns the query for the next events of a subscription's watcher.
+fn next_query(subscription: &Subscription, index: usize, compacted: i64, scan_steps: u32) -> Query {
+    let Watcher { next_revision: from, flags, .. } = subscription.watchers[index];
+    Query { range: subscription.group.range.clone(), from, prev_kv: flags.wants_prev_kv(), compacted, scan_steps }
 }
 
 /// Returns the first events of `slice` that fit one response, and moves the watcher past them.

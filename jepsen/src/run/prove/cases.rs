@@ -15,7 +15,7 @@ pub enum Target {
     Mutant(&'static str),
     /// The mutants build of kelson, with no mutant enabled.
     Kelson,
-    /// etcd 3.7.3.
+    /// etcd 3.7.5.
     Etcd,
     /// etcd 3.5.0.
     Etcd350,
@@ -118,6 +118,7 @@ fn mutants() -> Vec<Case> {
         mutant("duplicate-event", &plans::WATCH, &["watch/duplicate-event"]),
         mutant("wrong-prev", &plans::WATCH, &["watch/wrong-prev"]),
         mutant("early-progress", &plans::WATCH, &["watch/false-progress"]),
+        mutant("volunteers-ahead", &plans::WATCH, &["watch/false-progress"]),
         mutant("compaction-too-much", &plans::WATCH, &["revisions", "watch", "members/hash-differs"]),
         mutant("compaction-off-by-one", &plans::WATCH, &["watch/skipped-event", "watch/missing-event"]),
         mutant("filter-forgotten", &plans::WATCH, &["watch/unwanted-event", "watch/wrong-event"]),

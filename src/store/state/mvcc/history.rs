@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use kelson_base::proto::{Record, Revision, Version};
 
+use super::change_list::ListLimits;
 use super::records::batch_bytes;
 use super::view::View;
 use crate::state::{Change, ChangeKind, EventBatch, SharedBatch};
@@ -103,6 +104,21 @@ impl HistoryReader<'_> {
         }
     }
 
+    fn read_versions(&mut self, versions: &[Version]) {
+        for revision in versions.chunk_by(|a, b| a.main == b.main) {
+            if self.limits.are_reached(self.batches.len(), self.bytes) {
+                return;
+            }
+            let bytes: usize = revision.iter().map(|version| Change::OVERHEAD_BYTES + version.size as usize).sum();
+            if bytes > self.limits.batch_bytes_max {
+                return self.end_at_large_revision(revision[0].main);
+            }
+            for version in revision {
+                self.rebuild(version.revision(), version.is_tombstone, self.view.locate(*version).must_load());
+            }
+        }
+    }
+
     fn rebuild(&mut self, revision: Revision, is_tombstone: bool, record: Record) {
         let previous =
             self.needs_previous.then(|| self.view.index.get(record.key())?.version_before(revision)).flatten();
@@ -120,29 +136,34 @@ impl HistoryReader<'_> {
 }
 
 impl View {
-    /// Returns the batches with revisions in `(after, up_to]`, reduced to the changes of the
-    /// distinct `keys`. Returns `None` if `after` is below the compacted revision.
-    pub fn history_of_keys(&self, keys: &[&[u8]], after: i64, up_to: i64) -> Option<Vec<SharedBatch>> {
-        (after >= self.compact_revision).then(|| read_keys(self, keys, after, up_to))
+    /// Like [`read`], but reads only `versions`, which come from a list of changes. Returns `None`
+    /// unless they are newer than the compacted revision, because a compaction may have dropped them.
+    pub(crate) fn read_changes(
+        &self,
+        versions: &[Version],
+        limits: ReadLimits,
+        needs_previous: bool,
+    ) -> Option<Vec<SharedBatch>> {
+        let is_readable = |version: &Version| (self.compact_revision + 1..=self.revision).contains(&version.main);
+        if !versions.first().into_iter().chain(versions.last()).all(is_readable) {
+            return None;
+        }
+        let mut reader = HistoryReader { view: self, limits, needs_previous, batches: Vec::new(), bytes: 0 };
+        reader.read_versions(versions);
+        Some(reader.batches)
     }
-}
 
-/// Rebuilds the changes of the distinct `keys` with revisions in `(after, up_to]`, oldest first.
-/// `after` must not be below the compacted revision. Blocks as [`read`] does.
-fn read_keys(view: &View, keys: &[&[u8]], after: i64, up_to: i64) -> Vec<SharedBatch> {
-    let revisions = Revision { main: after + 1, sub: 0 }..Revision { main: up_to.saturating_add(1), sub: 0 };
-    let (mut changes, mut versions, mut batches) = (Vec::new(), Vec::new(), Vec::new());
-    for entry in keys.iter().filter_map(|key| view.index.get(key)) {
-        entry.for_each_version_in(&revisions, |version| versions.push(version));
-        let mut before = entry.version_before(revisions.start);
-        changes.extend(versions.drain(..).rev().map(|version| (version, before.replace(version))));
+    /// Returns the changes of `key` with revisions in `(after, up_to]`. Returns `None` if `after` is
+    /// below the compacted revision. Blocks.
+    pub fn history_of_key(&self, key: &[u8], after: i64, up_to: i64) -> Option<Vec<SharedBatch>> {
+        const MAX: usize = usize::MAX;
+        if after < self.compact_revision {
+            return None;
+        }
+        let list = self.list_changes(key, &[], after + 1..=up_to, ListLimits { changes_max: MAX, steps_max: MAX })?;
+        let limits = ReadLimits { up_to, revisions_max: MAX, bytes_max: MAX, batch_bytes_max: MAX };
+        self.read_changes(&list.versions, limits, true)
     }
-    changes.sort_unstable_by_key(|(version, _)| version.revision());
-    for (version, previous) in changes {
-        let record = view.records.locate(version).must_load();
-        append(&mut batches, version.main, change(view, version.is_tombstone, record, previous));
-    }
-    batches
 }
 
 fn change(view: &View, is_tombstone: bool, record: Record, previous: Option<Version>) -> Change {

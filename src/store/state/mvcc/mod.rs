@@ -3,6 +3,7 @@
 //! `write_txn` changes them and `view` reads them.
 
 pub(crate) mod bulk_deletes;
+pub(crate) mod change_list;
 pub(crate) mod compaction_cursor;
 pub mod compare;
 mod crc_combine;

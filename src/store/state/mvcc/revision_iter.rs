@@ -51,7 +51,7 @@ pub(crate) fn iter_by_revision<F: Fn(Version) -> bool>(
             }
             // Most entries have no version in this run, and their filter may be expensive.
             let mut is_selected = None;
-            entry.for_each_version_in(&revisions, |version| {
+            entry.versions_in(revisions.clone()).for_each(|version| {
                 if is_selected.get_or_insert_with(|| select(entry))(version) {
                     versions.push(version);
                 }

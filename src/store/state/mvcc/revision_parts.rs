@@ -24,9 +24,8 @@ impl View {
         let mut entries_left = self.records.estimate_change_count(main).max(SCANNED_ENTRIES_MIN.get());
         let mut first = u32::MAX;
         let mut end = 0;
-        // A tombstone whose older versions are compacted existed at no revision, so skip no subtree.
-        let flow = self.index.scan(KeyRange::new(key, range_end), i64::MIN, |entry| {
-            entry.for_each_revision_in(&revisions, |revision| {
+        let flow = self.index.scan_changed(KeyRange::new(key, range_end), main, |entry| {
+            entry.revisions_in(revisions.clone()).for_each(|revision| {
                 first = first.min(revision.sub as u32);
                 end = end.max(revision.sub as u32 + 1);
             });
@@ -80,9 +79,9 @@ impl View {
         if replaced.main < revision.main { Some(replaced) } else { entry.live_at(revision.main - 1) }
     }
 
-    /// Finds the record of a version of `key`. Returns `None` if a compaction has dropped it.
+    /// Finds the record of a superseded version of `key`. Returns `None` if a compaction has dropped it.
     pub(crate) fn locate_version(&self, key: &[u8], version: Version) -> Option<RecordRef> {
         let next = Revision { main: version.main, sub: i64::from(version.sub) + 1 };
-        (self.index.get(key)?.version_before(next)? == version).then(|| self.records.locate(version))
+        (self.index.get(key)?.version_before(next)? == version).then(|| self.records.locate_previous(version))
     }
 }

@@ -12,8 +12,8 @@ use super::model::{Model, ModelEvent, in_range, record};
 use super::*;
 use crate::persist::gc;
 use crate::state::auth::Caller;
-use crate::state::mvcc::history::ReadLimits;
 use crate::state::store::Sizes;
+use crate::state::{ListLimits, ReadLimits};
 
 /// Few enough keys that operations collide, but enough for a tree of several levels. Some are
 /// prefixes of others, some contain zero bytes, and some are long.
@@ -563,9 +563,9 @@ impl Harness {
             ReadLimits { up_to: i64::MAX, revisions_max: 3, bytes_max: usize::MAX, batch_bytes_max: usize::MAX };
         let bare = self.store.batches_after(compacted.max(1), limits, false).unwrap();
         assert!(bare.iter().flat_map(|batch| batch.records()).eq(slice.iter().flat_map(|batch| batch.records())));
-        self.check_history_of_keys(&all[all.partition_point(|batch| batch.revision <= compacted)..]);
-        self.check_history_of_keys(slice.get(1..).unwrap_or_default());
-        assert_eq!(self.store.view().history_of_keys(&[], compacted - 1, i64::MAX), None);
+        self.check_change_lists(&all[all.partition_point(|batch| batch.revision <= compacted)..]);
+        self.check_change_lists(slice.get(1..).unwrap_or_default());
+        assert_eq!(self.store.view().history_of_key(b"k", compacted - 1, i64::MAX), None);
     }
 
     /// Checks that reading a revision in parts gives the same records.
@@ -580,15 +580,30 @@ impl Harness {
         assert!(batch.changes.iter().map(|change| &change.record).eq(&records));
     }
 
-    /// Checks that reading consecutive batches by key gives the same result.
-    fn check_history_of_keys(&self, batches: &[SharedBatch]) {
+    /// Checks that reading consecutive batches through the key index gives the same result.
+    fn check_change_lists(&self, batches: &[SharedBatch]) {
+        const MAX: usize = usize::MAX;
         let Some((first, last)) = batches.first().zip(batches.last()) else { return };
-        let mut keys: Vec<_> =
-            batches.iter().flat_map(|batch| &batch.changes).map(|change| change.record.key()).collect();
-        keys.sort_unstable();
-        keys.dedup();
-        let by_key = self.store.view().history_of_keys(&keys, first.revision - 1, last.revision).unwrap();
-        assert_eq!(with_loaded_previous(&self.store, by_key), batches);
+        let view = self.store.view();
+        let limits = ReadLimits { up_to: i64::MAX, revisions_max: MAX, bytes_max: MAX, batch_bytes_max: MAX };
+        for changes_max in [3, MAX] {
+            let (mut from, mut unread) = (first.revision, batches);
+            while from <= last.revision {
+                let list_limits = ListLimits { changes_max, steps_max: MAX };
+                let list = view.list_changes(&[0], &[0], from..=last.revision, list_limits).unwrap();
+                let listed = unread.split_off(..unread.partition_point(|batch| batch.revision <= list.to)).unwrap();
+                if list.is_too_large {
+                    assert!(
+                        matches!(listed, [large] if large.revision == list.to && large.changes.len() > changes_max)
+                    );
+                } else {
+                    let read = view.read_changes(&list.versions, limits, true).unwrap();
+                    assert_eq!(with_loaded_previous(&self.store, read), listed);
+                    assert!(!listed.is_empty() && list.versions.len() <= changes_max);
+                }
+                from = list.to + 1;
+            }
+        }
     }
 
     fn check_counts(&self) {

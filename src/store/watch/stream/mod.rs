@@ -8,6 +8,7 @@
 //! notifications are sent when the synced watchers have no pending events.
 
 mod outgoing;
+mod progress;
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -16,15 +17,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::ready;
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
 
 use futures_util::Stream;
 use kelson_base::proto::etcdserverpb as pb;
 use kelson_base::proto::etcdserverpb::watch_request::RequestUnion;
-use tokio::time::Sleep;
 use tonic::Status;
 
 use self::outgoing::Outgoing;
+use self::progress::OwedProgress;
 use super::group::Inbox;
 use super::hub::{AccessPolicy, Hub};
 use super::part::{Assembler, Part};
@@ -32,7 +32,7 @@ use super::range_index::KeyRange;
 use super::synced::{self, SyncedDispatcher};
 use super::unsynced::{self, UnsyncedQueue};
 use super::watch_set::WatchSet;
-use super::watcher::{Progress, Watcher};
+use super::watcher::Watcher;
 
 /// Watch ID in the response to a rejected create request or to a progress request.
 const INVALID_WATCH_ID: i64 = -1;
@@ -50,10 +50,6 @@ const QUEUED_RESPONSES_MAX: usize = 64;
 
 /// Cost of handling a request, or of a step that scans no changes.
 const WORK_PER_STEP: usize = 10;
-
-/// Maximum number of pending progress requests that each get their own response. Further requests
-/// share the last response.
-const PROGRESS_REQUESTS_MAX: u32 = 1024;
 
 /// A watch response stream, created by [`Hub::stream`] and passed to tonic by `api::grpc`. Dropping
 /// the stream cancels its watches.
@@ -99,12 +95,9 @@ struct StreamState {
     outgoing: Option<Outgoing>,
     /// Highest header revision so far. Progress is never reported below this revision.
     header_revision_max: i64,
-    pending_progress: Option<PendingProgress>,
+    owed: OwedProgress,
     /// Revision at which the hub has been asked to wake this stream.
     wake_revision: Option<i64>,
-    ticker: Option<Pin<Box<Sleep>>>,
-    /// IDs of watchers that are still owed a progress notification from the last tick.
-    progress_due: VecDeque<i64>,
     steps: u32,
     finished: bool,
     /// Counted locally to avoid contention on the hub's counter, which all threads share.
@@ -138,15 +131,6 @@ impl ResponseQueue {
     }
 }
 
-/// Progress requests that are waiting for a response.
-#[derive(Clone, Copy, Debug)]
-struct PendingProgress {
-    requests: u32,
-    /// Store revision when the latest request arrived. The response must not report an older
-    /// revision.
-    revision_min: i64,
-}
-
 impl<S> fmt::Debug for WatchStream<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("WatchStream").field("number", &self.state.stream_id).finish_non_exhaustive()
@@ -166,10 +150,8 @@ impl<S> WatchStream<S> {
             ready: ResponseQueue::default(),
             outgoing: None,
             header_revision_max: 0,
-            pending_progress: None,
+            owed: OwedProgress::default(),
             wake_revision: None,
-            ticker: None,
-            progress_due: VecDeque::new(),
             steps: 0,
             finished: false,
             events_sent: 0,
@@ -274,7 +256,7 @@ where
                 if let Err(status) = state.read_requests(inbound, request_waker, &mut work) {
                     return state.finish(status);
                 }
-                state.poll_ticker(cx);
+                state.poll_timers(cx);
                 continue;
             }
             if let Err(status) = ready!(state.unsynced.poll_read(cx)) {
@@ -302,7 +284,7 @@ where
                 Ok(has_read) => idle &= !has_read,
                 Err(status) => return state.finish(status),
             }
-            let ticked = state.poll_ticker(cx);
+            let ticked = state.poll_timers(cx);
             if idle && !ticked && state.try_park(cx) {
                 return Poll::Pending;
             }
@@ -440,8 +422,8 @@ impl StreamState {
             self.unsynced.push(id, watcher.serial);
             self.unsynced.prune(&self.set);
         }
-        if request.progress_notify && self.ticker.is_none() {
-            self.ticker = Some(self.next_tick());
+        if request.progress_notify {
+            self.start_ticker();
         }
         let header = self.header(revision);
         self.ready.push_back(created_response(header, id));
@@ -506,90 +488,6 @@ impl StreamState {
         }
     }
 
-    fn request_progress(&mut self) {
-        if self.set.is_empty() {
-            return;
-        }
-        let requests = self.pending_progress.map_or(0, |pending| pending.requests);
-        let revision_min = self.hub.history.revision();
-        self.pending_progress =
-            Some(PendingProgress { requests: (requests + 1).min(PROGRESS_REQUESTS_MAX), revision_min });
-    }
-
-    /// Sends one periodic or requested progress notification, given that every synced watcher has
-    /// all events through `delivered_revision`. Returns true if a response was queued or a request
-    /// was discarded.
-    fn send_progress(&mut self, delivered_revision: i64) -> bool {
-        if delivered_revision < self.header_revision_max {
-            return false;
-        }
-        while let Some(id) = self.progress_due.pop_front() {
-            let is_due = |watcher: &&Watcher| {
-                watcher.progress == Progress::Due && watcher.synced && watcher.progress_from <= delivered_revision
-            };
-            if self.set.get(id).is_some_and(|watcher| is_due(&watcher)) {
-                self.push_progress(id, delivered_revision);
-                return true;
-            }
-        }
-        let Some(pending) = &mut self.pending_progress else { return false };
-        if self.set.is_empty() {
-            self.pending_progress = None;
-            return true;
-        }
-        let can_respond = self.set.is_synced()
-            && delivered_revision >= pending.revision_min
-            && self.set.progress_from() <= delivered_revision;
-        if !can_respond {
-            // Requests that have to wait are coalesced into one response.
-            pending.requests = 1;
-            return false;
-        }
-        pending.requests -= 1;
-        if pending.requests == 0 {
-            self.pending_progress = None;
-        }
-        self.push_progress(INVALID_WATCH_ID, delivered_revision);
-        true
-    }
-
-    fn push_progress(&mut self, watch_id: i64, delivered_revision: i64) {
-        let header = Some(self.header(delivered_revision));
-        self.ready.push_back(pb::WatchResponse { header, watch_id, ..Default::default() });
-    }
-
-    /// Polls the progress timer. Returns true if the timer fired.
-    fn poll_ticker(&mut self, cx: &mut Context<'_>) -> bool {
-        let Some(ticker) = &mut self.ticker else { return false };
-        if ticker.as_mut().poll(cx).is_pending() {
-            return false;
-        }
-        self.tick();
-        self.ticker = self.set.iter().any(|watcher| watcher.progress != Progress::Never).then(|| self.next_tick());
-        true
-    }
-
-    /// Schedules periodic progress notifications at the end of an interval.
-    fn tick(&mut self) {
-        self.progress_due.clear();
-        for watcher in self.set.iter_mut() {
-            match watcher.progress {
-                Progress::Never => {}
-                Progress::Due => self.progress_due.push_back(watcher.id),
-                Progress::Skipped => watcher.progress = Progress::Due,
-            }
-        }
-    }
-
-    /// Returns the timer for the next progress interval, with up to 10% jitter derived from the
-    /// stream ID.
-    fn next_tick(&self) -> Pin<Box<Sleep>> {
-        let interval = self.hub.options.progress_interval;
-        let spread = (self.stream_id as u32).wrapping_mul(0x9e37_79b9) >> 16;
-        let jitter = Duration::from_nanos((interval / 10).as_nanos() as u64 / (1 << 16) * u64::from(spread));
-        Box::pin(tokio::time::sleep(interval + jitter))
-    }
-
     /// Registers the task's waker. Returns false if work is already pending.
     fn try_park(&mut self, cx: &mut Context<'_>) -> bool {
         let events_sent = std::mem::take(&mut self.events_sent);
@@ -602,25 +500,13 @@ impl StreamState {
         if !self.inbox.register_waker(cx.waker()) || self.permissions_changed() {
             return false;
         }
-        // A pending progress notification may need a revision that has no events for this stream.
-        let awaited = self.awaited_revision();
-        if awaited != self.wake_revision
-            && let Some(revision) = awaited
-        {
-            let previous = self.wake_revision.replace(revision);
-            return self.hub.notify_at_revision(revision, self.stream_id, previous);
+        let Some(revision) = self.awaited_revision() else { return true };
+        if self.wake_revision == Some(revision) {
+            // The hub may have published the revision while this stream was not parked.
+            return self.hub.published() < revision;
         }
-        true
-    }
-
-    fn awaited_revision(&self) -> Option<i64> {
-        if self.progress_due.is_empty() && self.pending_progress.is_none() {
-            return None;
-        }
-        let requested = self.pending_progress.map(|pending| self.set.progress_from().max(pending.revision_min));
-        let periodic = (!self.progress_due.is_empty()).then_some(self.header_revision_max);
-        let awaited = requested.into_iter().chain(periodic).max()?.max(self.header_revision_max);
-        (awaited > self.hub.published()).then_some(awaited)
+        let previous = self.wake_revision.replace(revision);
+        self.hub.notify_at_revision(revision, self.stream_id, previous)
     }
 }
 

@@ -8,8 +8,7 @@ use crate::persist::flush::flush;
 use crate::state::store::hold::Eviction;
 use crate::state::{Command, Store};
 use crate::storage::data_file::DataFiles;
-use crate::watch::query::Query;
-use crate::watch::{Part, slice};
+use crate::watch::Part;
 
 const KEYS: usize = 60;
 /// The revision of [`Fixture::delete`].
@@ -145,22 +144,15 @@ async fn large_value_from_a_file_is_sent_in_small_parts() {
     fixture.write([put("k", &"v".repeat(5 << 20))]);
     fixture.write([delete("k00", "")]);
     fixture.flush();
-    // The second watcher finds the revision in the change index.
-    for _ in 0..2 {
-        let mut client = fixture.watch(starting_at(DELETED, range("k", "l")));
-        let mut next = async || std::future::poll_fn(|cx| client.stream.poll_part(cx)).await.unwrap().unwrap();
-        let Part::Start { mut event_bytes, .. } = next().await else { panic!("expected the start of a response") };
-        while event_bytes > 0 {
-            let Part::Events(chunk) = next().await else { panic!("expected the rest of the response") };
-            assert!(chunk.len() < 100_000);
-            event_bytes -= chunk.len();
-        }
-        assert_eq!(events(&mut client).len(), 1);
+    let mut client = fixture.watch(starting_at(DELETED, range("k", "l")));
+    let mut next = async || std::future::poll_fn(|cx| client.stream.poll_part(cx)).await.unwrap().unwrap();
+    let Part::Start { mut event_bytes, .. } = next().await else { panic!("expected the start of a response") };
+    while event_bytes > 0 {
+        let Part::Events(chunk) = next().await else { panic!("expected the rest of the response") };
+        assert!(chunk.len() < 100_000);
+        event_bytes -= chunk.len();
     }
-
-    let query = Query { range: KeyRange::new(b"k1", b"k9").unwrap(), from: DELETED, prev_kv: false, compacted: 0 };
-    let unrelated = slice::read(&fixture.hub, query, &mut 0).unwrap().unwrap();
-    assert!(unrelated.batches.is_empty(), "a watcher of other keys needs no cursor");
+    assert_eq!(events(&mut client).len(), 1);
 }
 
 #[test]

@@ -3,12 +3,13 @@
 mod contract;
 mod install;
 mod large;
+mod progress;
 mod property;
 mod resume;
 mod threads;
 
 use std::collections::BTreeMap;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -16,7 +17,7 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use futures_util::Stream;
 use kelson_base::proto::etcdserverpb::watch_request::RequestUnion;
-use kelson_base::proto::{Put, Record, RecordRef, RecordSource, Version, etcdserverpb as pb};
+use kelson_base::proto::{Put, Record, RecordRef, RecordSource, Revision, Version, etcdserverpb as pb};
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::mpsc;
@@ -25,7 +26,7 @@ use tonic::Status;
 
 use super::range_index::KeyRange;
 use super::{CompactedAt, HeldRevision, History, Hub, Options, StreamOptions, WatchStream};
-use crate::state::{Change, ChangeKind, EventBatch, Previous};
+use crate::state::{Change, ChangeKind, ChangeList, EventBatch, ListLimits, Previous, ReadLimits};
 
 /// An in-memory [`History`] that supports compaction and fault injection.
 #[derive(Debug, Default)]
@@ -43,7 +44,6 @@ struct HistoryState {
     /// detect lost events.
     drop_every: i64,
     reads: usize,
-    changes_read: usize,
 }
 
 impl Default for HistoryState {
@@ -56,8 +56,29 @@ impl Default for HistoryState {
             batches_max: usize::MAX,
             drop_every: 0,
             reads: 0,
-            changes_read: 0,
         }
+    }
+}
+
+impl HistoryState {
+    fn retains(&self, revision: i64) -> bool {
+        self.drop_every == 0 || revision % self.drop_every != 0
+    }
+
+    /// Returns the first of `batches` that one read yields.
+    fn limit(
+        &self,
+        batches: impl Iterator<Item = Arc<EventBatch>>,
+        revisions_max: usize,
+        bytes_max: usize,
+    ) -> Vec<Arc<EventBatch>> {
+        let mut bytes = 0;
+        let limited = batches.take(revisions_max.min(self.batches_max)).take_while(|batch| {
+            let fits = bytes == 0 || bytes < bytes_max;
+            bytes += batch.changes.iter().map(|change| change.record.as_bytes().len()).sum::<usize>();
+            fits
+        });
+        limited.collect()
     }
 }
 
@@ -132,17 +153,8 @@ impl History for FakeHistory {
         if after + 1 < state.compacted {
             return Err(CompactedAt(state.compacted));
         }
-        let mut bytes = 0;
-        let batches = state.batches.range(after + 1..=up_to).map(|(_, batch)| batch);
-        let retained = batches.filter(|batch| state.drop_every == 0 || batch.revision % state.drop_every != 0);
-        let limited = retained.take(revisions_max.min(state.batches_max)).take_while(|batch| {
-            let fits = bytes == 0 || bytes < bytes_max;
-            bytes += batch.changes.iter().map(|change| change.record.as_bytes().len()).sum::<usize>();
-            fits
-        });
-        let batches: Vec<_> = limited.cloned().collect();
-        state.changes_read += batches.iter().map(|batch| batch.changes.len()).sum::<usize>();
-        Ok(batches)
+        let retained = state.batches.range(after + 1..=up_to).filter(|(main, _)| state.retains(**main));
+        Ok(state.limit(retained.map(|(_, batch)| batch.clone()), revisions_max, bytes_max))
     }
 
     fn history_without_previous(
@@ -160,15 +172,47 @@ impl History for FakeHistory {
         Ok(batches)
     }
 
-    fn history_of_keys(&self, keys: &[&[u8]], after: i64, up_to: i64) -> Option<Vec<Arc<EventBatch>>> {
-        let state = &mut *self.0.lock();
-        let batches = state.batches.range(after + 1..=up_to).filter_map(|(&revision, batch)| {
-            let changes: Vec<_> =
-                batch.changes.iter().filter(|change| keys.contains(&change.record.key())).cloned().collect();
-            state.changes_read += changes.len();
-            (!changes.is_empty()).then(|| Arc::new(EventBatch::new(revision, changes)))
+    fn list_changes(
+        &self,
+        range: &KeyRange,
+        revisions: RangeInclusive<i64>,
+        limits: ListLimits,
+    ) -> Result<Option<ChangeList>, CompactedAt> {
+        let state = self.0.lock();
+        let mut list = ChangeList { from: *revisions.start(), to: *revisions.end(), ..ChangeList::default() };
+        if list.from < state.compacted {
+            return Err(CompactedAt(state.compacted));
+        }
+        for (&main, batch) in state.batches.range(revisions).filter(|(main, _)| state.retains(**main)) {
+            let changes = (0..).zip(&batch.changes).filter(|(_, change)| range.contains(change.record.key()));
+            let version = |(sub, change): (i64, &Change)| {
+                Version::of(Revision { main, sub }, change.kind == ChangeKind::Delete, &change.record)
+            };
+            let versions: Vec<_> = changes.map(version).collect();
+            if list.versions.len() + versions.len() > limits.changes_max {
+                list.is_too_large = list.versions.is_empty();
+                list.to = main - i64::from(!list.is_too_large);
+                break;
+            }
+            list.versions.extend(versions);
+        }
+        // Both ways of reading must give the same events, so any value will do.
+        list.repeated_steps = list.from as usize % 3 * 20;
+        Ok(Some(list))
+    }
+
+    fn read_changes(&self, versions: &[Version], limits: ReadLimits, _: bool) -> Option<Vec<Arc<EventBatch>>> {
+        let mut state = self.0.lock();
+        state.reads += 1;
+        if versions[0].main <= state.compacted {
+            return None;
+        }
+        let batches = versions.chunk_by(|a, b| a.main == b.main).map(|versions| {
+            let batch = state.batches.get(&versions[0].main)?;
+            let changes = versions.iter().map(|version| batch.changes[version.sub as usize].clone());
+            Some(Arc::new(EventBatch::new(batch.revision, changes.collect())))
         });
-        (after >= state.compacted).then(|| batches.collect())
+        Some(state.limit(batches.flatten(), limits.revisions_max, limits.bytes_max))
     }
 
     fn locate(&self, _: &[u8], version: Version) -> Option<RecordRef> {

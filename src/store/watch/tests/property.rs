@@ -255,6 +255,7 @@ impl Checker {
             check!(id != -1 || !self.watches.is_empty(), "progress response without any watch");
             for (_, watch) in self.watches.iter().filter(|&(&watch, _)| id == -1 || id == watch) {
                 check!(!watch.in_fragments, "progress within fragments");
+                check!(id == -1 || watch.request.progress_notify, "progress that the watch did not ask for");
                 check!(
                     header_revision >= watch.start.min(self.header_revision_max) && header_revision + 1 >= watch.start,
                     "progress {header_revision} before its start"
@@ -322,18 +323,12 @@ impl Checker {
 
 /// Returns limits so small that groups and history yield only a few batches at a time.
 fn small_limits() -> Options {
-    Options {
-        fragment_bytes: FRAGMENT_BYTES,
-        window_bytes_max: 900,
-        slice_bytes_max: 400,
-        response_bytes_max: 200,
-        ..Options::default()
-    }
+    Options { window_bytes_max: 900, slice_bytes_max: 400, response_bytes_max: 200, ..large_limits() }
 }
 
 /// Returns limits so large that only the order of events and reads matters.
 fn large_limits() -> Options {
-    Options { fragment_bytes: FRAGMENT_BYTES, ..Options::default() }
+    Options { fragment_bytes: FRAGMENT_BYTES, ..super::progress::always_volunteering() }
 }
 
 /// Runs `actions` and returns the first violation, if any.

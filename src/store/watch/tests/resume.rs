@@ -1,60 +1,146 @@
-//! Tests of many streams that resume from old revisions: their events, and the history they read.
+//! Tests of streams that resume from old revisions of a real store: their events, and the history
+//! that they read.
+
+use std::sync::atomic::AtomicUsize;
+
+use pb::request_op::Request;
 
 use super::*;
-use crate::watch::range_index::KeyRange;
+use crate::persist::flush::flush;
+use crate::state::{Command, Store};
+use crate::storage::data_file::DataFiles;
 
-const STREAMS: usize = 40;
-const REVISIONS: usize = 1200;
-const CHANGES: usize = 3 * REVISIONS;
+const STREAMS: usize = 20;
+const REVISIONS: usize = 600;
 
-/// Returns a hub whose history has a busy key, and rare changes under each stream's prefix.
-fn hub_with_history(options: Options) -> (Arc<FakeHistory>, Arc<Hub>) {
-    let (history, hub) = hub(Options { slice_bytes_max: 8 << 10, ..options });
-    for n in 0..REVISIONS {
-        let (rare, value) = (format!("p{}/{}", n % STREAMS, n % 7), n.to_string());
-        let second = (n % 3 > 0).then_some("again");
-        write(&history, &hub, &[(&rare, Some(&value)), ("busy", Some(&value)), (&rare, second)]);
+/// A store that counts what watchers read.
+struct Counted {
+    store: Arc<Store>,
+    changes: AtomicUsize,
+    searches: AtomicUsize,
+    cursors: AtomicUsize,
+}
+
+impl Counted {
+    fn count(&self, batches: &[Arc<EventBatch>]) {
+        self.changes.fetch_add(batches.iter().map(|batch| batch.changes.len()).sum(), Ordering::Relaxed);
     }
-    (history, hub)
+}
+
+impl History for Counted {
+    fn revision(&self) -> i64 {
+        self.store.revision()
+    }
+
+    fn compact_revision(&self) -> i64 {
+        self.store.compact_revision()
+    }
+
+    fn is_in_memory(&self, after: i64) -> bool {
+        self.store.is_in_memory(after)
+    }
+
+    fn history(&self, after: i64, to: i64, count: usize, bytes: usize) -> Result<Vec<Arc<EventBatch>>, CompactedAt> {
+        History::history(&*self.store, after, to, count, bytes).inspect(|batches| self.count(batches))
+    }
+
+    fn list_changes(
+        &self,
+        range: &KeyRange,
+        revisions: RangeInclusive<i64>,
+        limits: ListLimits,
+    ) -> Result<Option<ChangeList>, CompactedAt> {
+        let list = self.store.list_changes(range, revisions, limits)?;
+        self.searches.fetch_add(list.is_some().into(), Ordering::Relaxed);
+        Ok(list)
+    }
+
+    fn read_changes(&self, versions: &[Version], limits: ReadLimits, previous: bool) -> Option<Vec<Arc<EventBatch>>> {
+        self.store.read_changes(versions, limits, previous).inspect(|batches| self.count(batches))
+    }
+
+    fn locate(&self, key: &[u8], version: Version) -> Option<RecordRef> {
+        self.store.locate(key, version)
+    }
+
+    fn hold(self: Arc<Self>, revision: i64) -> Option<Arc<dyn HeldRevision>> {
+        self.cursors.fetch_add(1, Ordering::Relaxed);
+        History::hold(self.store.clone(), revision)
+    }
+}
+
+/// A store with a busy key, rare changes under each stream's prefix, and large revisions of other
+/// keys. The first half of the history is in a data file.
+struct Fixture {
+    history: Arc<Counted>,
+    hub: Arc<Hub>,
+    /// The revision and key of each change.
+    changes: Vec<(i64, Vec<u8>)>,
+}
+
+impl Fixture {
+    fn new() -> Self {
+        let store = Arc::new(Store::new());
+        let mut changes = Vec::new();
+        let mut write = |requests: Vec<Request>| {
+            let success = requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
+            let (_, effects) = store.apply(&Command::Txn(pb::TxnRequest { success, ..Default::default() }));
+            changes.extend(effects.events.unwrap().records().map(|(at, _, record)| (at.main, record.key().to_vec())));
+        };
+        let put = |key: String| Request::RequestPut(pb::PutRequest { key: key.into(), ..Default::default() });
+        let delete = |key: String, end: &'static str| {
+            Request::RequestDeleteRange(pb::DeleteRangeRequest {
+                key: key.into(),
+                range_end: end.into(),
+                prev_kv: false,
+            })
+        };
+        for n in 0..REVISIONS {
+            let rare = format!("p{}/{}", n % STREAMS, n % 7);
+            write(vec![put("busy".into()), if n % 3 == 0 { delete(rare, "") } else { put(rare) }]);
+            if n % 200 == 100 {
+                write((0..300).map(|n| put(format!("wide/{n}"))).collect());
+                write(vec![delete("wide/".into(), "wide0")]);
+            }
+            if n == REVISIONS / 2 {
+                flush(&store, &store.unflushed(), &DataFiles::in_memory(), 0).unwrap();
+            }
+        }
+        let [read, searches, cursors] = <[AtomicUsize; 3]>::default();
+        let history = Arc::new(Counted { store, changes: read, searches, cursors });
+        let options = Options { slice_bytes_max: 4 << 10, response_bytes_max: 8 << 10, ..Options::default() };
+        Self { hub: Arc::new(Hub::new(history.clone(), header, options)), history, changes }
+    }
+
+    /// Resumes all watchers on one stream, and checks their events. Returns the event count.
+    fn resume(&self, requests: &[pb::WatchCreateRequest]) -> usize {
+        let mut client = Client::new(&self.hub);
+        requests.iter().for_each(|request| client.watch(request.clone()));
+        let mut received = vec![Vec::new(); requests.len()];
+        for response in client.drain() {
+            let records = response.events.into_iter().map(|event| event.kv.unwrap());
+            received[response.watch_id as usize].extend(records.map(|kv| (kv.mod_revision(), kv.key().to_vec())));
+        }
+        for (request, received) in requests.iter().zip(&received) {
+            let range = KeyRange::new(&request.key, &request.range_end).unwrap();
+            let expected = self.changes.iter().filter(|(at, key)| *at >= request.start_revision && range.contains(key));
+            assert!(received.iter().eq(expected), "{request:?}");
+        }
+        assert_eq!(self.hub.unsynced_watchers(), 0);
+        received.iter().map(Vec::len).sum()
+    }
 }
 
 fn prefix(stream: usize) -> pb::WatchCreateRequest {
     range(&format!("p{stream}/"), &format!("p{stream}0"))
 }
 
-/// Opens a stream per request, polls them in turn and checks their events. Returns the event count.
-fn resume(history: &FakeHistory, hub: &Arc<Hub>, requests: &[pb::WatchCreateRequest]) -> usize {
-    let mut clients: Vec<_> = requests.iter().map(|request| (Client::new(hub), request, Vec::new())).collect();
-    for (client, request, _) in &mut clients {
-        client.watch(pb::WatchCreateRequest::clone(request));
-        assert!(client.next().created);
-    }
-    while hub.unsynced_watchers() > 0 {
-        for (client, _, events) in &mut clients {
-            if let Poll::Ready(response) = client.poll() {
-                events.extend(response.unwrap().unwrap().events.into_iter().map(|event| (event.kv, event.prev_kv)));
-            }
-        }
-    }
-    let state = history.0.lock();
-    for (_, request, events) in &clients {
-        let (range, mut expected) = (KeyRange::new(&request.key, &request.range_end).unwrap(), Vec::new());
-        for (_, batch) in state.batches.range(request.start_revision..) {
-            for change in batch.changes.iter().filter(|change| range.contains(change.record.key())) {
-                let first = batch.changes.iter().find(|first| first.record.key() == change.record.key()).unwrap();
-                expected.push((
-                    Some(change.record.clone()),
-                    super::previous_record(first).cloned().filter(|_| request.prev_kv),
-                ));
-            }
-        }
-        assert!(*events == expected, "{request:?}");
-    }
-    clients.iter().map(|(_, _, events)| events.len()).sum()
+fn take(counter: &AtomicUsize) -> usize {
+    counter.swap(0, Ordering::Relaxed)
 }
 
 #[test]
-fn streams_read_the_history_once_and_then_only_their_events() {
+fn quiet_watchers_read_only_their_events() {
     let variants: [fn(usize) -> pb::WatchCreateRequest; 5] = [
         |n| starting_at(2, key(&format!("quiet{n}"))),
         |n| starting_at(2, key(&format!("p{n}/3"))),
@@ -62,37 +148,54 @@ fn streams_read_the_history_once_and_then_only_their_events() {
         |n| starting_at((REVISIONS - 29 * n) as i64, prefix(n)),
         |n| pb::WatchCreateRequest { prev_kv: n % 2 == 1, ..starting_at(2 + n as i64, prefix(n)) },
     ];
-    for (variant, request) in variants.into_iter().enumerate() {
-        for at_once in [1, STREAMS] {
-            let (history, hub) = hub_with_history(Options::default());
-            let requests: Vec<_> = (0..STREAMS).map(request).collect();
-            let events: usize = requests.chunks(at_once).map(|requests| resume(&history, &hub, requests)).sum();
-            let read = history.0.lock().changes_read;
-            assert!(read <= CHANGES + 2 * events, "variant {variant}: read {read} changes for {events} events");
+    let fixture = Fixture::new();
+    let Counted { changes, searches, cursors, .. } = &*fixture.history;
+    for request in variants {
+        let events = fixture.resume(&(0..STREAMS).map(request).collect::<Vec<_>>());
+        assert_eq!((take(changes), take(searches), take(cursors)), (events, STREAMS, 0));
+    }
+}
+
+#[test]
+fn busy_watchers_scan_the_history() {
+    let fixture = Fixture::new();
+    let events = fixture.resume(&[starting_at(2, range("a", "z"))]);
+    assert_eq!(take(&fixture.history.changes), events);
+    assert!(take(&fixture.history.searches) <= 2);
+    let requests = (0..4).flat_map(|n| [prefix(n), key("busy"), range("wide/1", "wide/3")].map(|all| (n, all)));
+    fixture.resume(&requests.map(|(n, all)| starting_at(2 + 150 * n as i64, all)).collect::<Vec<_>>());
+}
+
+#[test]
+fn searches_do_not_multiply_with_the_keys_of_a_range() {
+    let searches = [500, 5000].map(|keys| {
+        let mut fixture = Fixture::new();
+        let from = fixture.history.revision() + 1;
+        let store = &fixture.history.store;
+        for n in 0..keys {
+            let puts = [format!("k{}", n * 7 % keys)].into_iter().chain((0..4).map(|other| format!("other{other}")));
+            let success = puts.map(|key| pb::RequestOp {
+                request: Some(Request::RequestPut(pb::PutRequest { key: key.into(), ..Default::default() })),
+            });
+            store.apply(&Command::Txn(pb::TxnRequest { success: success.collect(), ..Default::default() }));
+            fixture.changes.push((store.revision(), format!("k{}", n * 7 % keys).into()));
         }
-    }
+        fixture.hub.publish(&[], store.revision());
+        assert_eq!(fixture.resume(&[starting_at(from, range("k", "l"))]), keys);
+        take(&fixture.history.searches)
+    });
+    // One search for each list would make that ten times as many, each ten times as long.
+    assert!(searches[1] < 8 * searches[0], "{searches:?}");
 }
 
 #[test]
-fn full_change_index_loses_no_events() {
-    for change_index_bytes_max in [0, 10_000, 50_000] {
-        let (history, hub) = hub_with_history(Options { change_index_bytes_max, ..Options::default() });
-        let requests = (0..4).flat_map(|n| [prefix(n), key("busy")].map(|all| starting_at(2 + 300 * n as i64, all)));
-        resume(&history, &hub, &requests.collect::<Vec<_>>());
-        assert!(hub.change_index_bytes() <= change_index_bytes_max);
+fn watchers_resume_from_the_compacted_revision() {
+    let fixture = Fixture::new();
+    let store = &fixture.history.store;
+    for revision in [100, 104, 500] {
+        store.apply(&Command::Compact(pb::CompactionRequest { revision, physical: false })).0.response.unwrap();
+        while !store.compact_slice(revision, 1000).done {}
+        let requests = (0..STREAMS).map(prefix).chain([key("busy"), key("wide/7"), range("a", "z")]);
+        fixture.resume(&requests.map(|request| starting_at(revision, request)).collect::<Vec<_>>());
     }
-}
-
-#[test]
-fn indexed_history_is_served_from_the_compacted_revision_and_then_freed() {
-    let (history, hub) = hub_with_history(Options::default());
-    resume(&history, &hub, &[starting_at(2, key("quiet"))]);
-    history.compact(500);
-    let events = resume(&history, &hub, &(0..STREAMS).map(|n| starting_at(500, prefix(n))).collect::<Vec<_>>());
-    assert!(history.0.lock().changes_read <= CHANGES + 2 * events);
-    history.compact(write(&history, &hub, &[("a", Some("1"))]));
-    for _ in 0..REVISIONS {
-        write(&history, &hub, &[("a", Some("1"))]);
-    }
-    assert_eq!(hub.change_index_bytes(), 0);
 }

@@ -198,7 +198,7 @@ impl ArchiveReader<'_> {
         }
 
         if self.keys.is_single() {
-            let batches = view.history_of_keys(&[&self.keys.key], view.compact_revision().max(first - 1), last);
+            let batches = view.history_of_key(&self.keys.key, view.compact_revision().max(first - 1), last);
             return self.add_batches(&batches.expect("the range starts after the compacted revision"), first, last);
         }
         for item in view.read_records() {

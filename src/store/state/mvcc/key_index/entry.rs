@@ -130,33 +130,26 @@ impl<'a> Entry<'a> {
             .chain(self.older().into_iter().flat_map(|older| older.iter(|_| true)))
     }
 
-    /// Visits the versions in `revisions`, newest first, decoding few others.
+    /// Iterates over the versions in `revisions`, newest first, decoding few others.
     #[inline]
-    pub(crate) fn for_each_version_in(self, revisions: &Range<Revision>, mut visit: impl FnMut(Version)) {
-        if let Some(deleted) = self.deleted_at().filter(|deleted| revisions.contains(deleted)) {
-            visit(self.tombstone(deleted));
-        }
-        self.for_each_stored_in(revisions, visit);
+    pub(crate) fn versions_in(self, revisions: Range<Revision>) -> impl Iterator<Item = Version> + use<'a> {
+        let deleted = self.deleted_at().filter(|deleted| revisions.contains(deleted));
+        deleted.map(|deleted| self.tombstone(deleted)).into_iter().chain(self.stored_in(revisions))
     }
 
-    /// Like [`Entry::for_each_version_in`], but cheaper, for a caller that needs only the revisions.
-    pub(crate) fn for_each_revision_in(self, revisions: &Range<Revision>, mut visit: impl FnMut(Revision)) {
-        if let Some(deleted) = self.deleted_at().filter(|deleted| revisions.contains(deleted)) {
-            visit(deleted);
-        }
-        self.for_each_stored_in(revisions, |version| visit(version.revision()));
+    /// Like [`Entry::versions_in`], but cheaper, for a caller that needs only the revisions.
+    pub(crate) fn revisions_in(self, revisions: Range<Revision>) -> impl Iterator<Item = Revision> + use<'a> {
+        let deleted = self.deleted_at().filter(|deleted| revisions.contains(deleted));
+        deleted.into_iter().chain(self.stored_in(revisions).map(|version| version.revision()))
     }
 
     #[inline]
-    fn for_each_stored_in(self, revisions: &Range<Revision>, mut visit: impl FnMut(Version)) {
-        let Some(newest) = self.newest_stored() else { return };
-        if revisions.contains(&newest.revision()) {
-            visit(newest);
-        }
-        if let Some(older) = self.older() {
-            let older = older.iter(|revision| revision < revisions.end);
-            older.take_while(|version| version.revision() >= revisions.start).for_each(visit);
-        }
+    fn stored_in(self, Range { start, end }: Range<Revision>) -> impl Iterator<Item = Version> + use<'a> {
+        let newest = self.newest_stored().filter(|newest| newest.revision() >= start);
+        let older =
+            newest.and_then(|_| self.older()).into_iter().flat_map(move |older| older.iter(move |old| old < end));
+        let older = older.take_while(move |version| version.revision() >= start);
+        newest.filter(|newest| newest.revision() < end).into_iter().chain(older)
     }
 
     /// Returns the revision before which a compaction at `at_rev` drops all versions, or `None` if

@@ -128,14 +128,14 @@ impl Leaf {
         start..bounds.upper.map_or(self.len(), pos).max(start)
     }
 
-    /// Computes the leaf's statistics. `count_changed_at` is 0, because it cannot be derived from
+    /// Computes the leaf's statistics. The revisions are 0, because they cannot be derived from
     /// the entries.
     pub(crate) fn stats(&self) -> Stats {
         Stats {
             live: self.live.count_ones().into(),
             bytes: self.iter().map(Entry::live_bytes).sum(),
             stale: self.iter().filter(|entry| entry.is_stale()).count() as u64,
-            count_changed_at: 0,
+            ..Stats::default()
         }
     }
 
@@ -280,11 +280,13 @@ impl StatsDelta {
     /// Returns the delta from `before` to the current state of `entry`.
     fn between(before: EntryStats, entry: Entry<'_>) -> Self {
         let after = EntryStats::of(entry);
+        let changed_at = entry.newest_revision().main;
         Self {
             live: i64::from(after.is_live) - i64::from(before.is_live),
             bytes: after.bytes - before.bytes,
             stale: i64::from(after.is_stale) - i64::from(before.is_stale),
-            count_changed_at: if after.is_live == before.is_live { 0 } else { entry.newest_revision().main },
+            count_changed_at: if after.is_live == before.is_live { 0 } else { changed_at },
+            changed_at,
         }
     }
 }

@@ -204,12 +204,31 @@ impl KeyIndex {
         &'a self,
         range: KeyRange<'_>,
         at_rev: i64,
+        visit: impl FnMut(Entry<'a>) -> ControlFlow<B>,
+    ) -> ControlFlow<B> {
+        self.scan_except(range, |stats| stats.is_dead_at(at_rev), visit)
+    }
+
+    /// Like [`KeyIndex::scan`], but visits every key that has a version at or after `from_rev`.
+    pub(crate) fn scan_changed<'a, B>(
+        &'a self,
+        range: KeyRange<'_>,
+        from_rev: i64,
+        visit: impl FnMut(Entry<'a>) -> ControlFlow<B>,
+    ) -> ControlFlow<B> {
+        self.scan_except(range, |stats| stats.changed_at < from_rev, visit)
+    }
+
+    fn scan_except<'a, B>(
+        &'a self,
+        range: KeyRange<'_>,
+        skip: impl Fn(&Stats) -> bool,
         mut visit: impl FnMut(Entry<'a>) -> ControlFlow<B>,
     ) -> ControlFlow<B> {
         match range {
             KeyRange::One(key) => self.get(key).map_or(ControlFlow::Continue(()), visit),
             KeyRange::Span { start, end } => match KeyRange::bounds(start, end) {
-                Some(bounds) => self.root.scan(bounds, &|stats: &Stats| stats.is_dead_at(at_rev), &mut visit),
+                Some(bounds) => self.root.scan(bounds, &skip, &mut visit),
                 None => ControlFlow::Continue(()),
             },
         }

@@ -216,10 +216,9 @@ impl Subtree {
         };
         self.stats.apply(delta);
         let split = right.map(|(separator, node)| {
-            let count_changed_at = self.stats.count_changed_at;
-            self.stats = Stats { count_changed_at, ..self.node.stats() };
+            self.stats = self.node.stats().with_revisions_of(&self.stats);
             let mut right = Self::from_node(node);
-            right.stats.count_changed_at = count_changed_at;
+            right.stats = right.stats.with_revisions_of(&self.stats);
             Split { separator, right }
         });
         (delta, split)
@@ -309,7 +308,7 @@ impl Subtree {
             && let Node::Leaf(leaf) = Arc::make_mut(&mut self.node)
         {
             leaf.compact(at_rev, garbage);
-            self.stats = Stats { count_changed_at: self.stats.count_changed_at, ..leaf.stats() };
+            self.stats = leaf.stats().with_revisions_of(&self.stats);
         }
         next
     }
@@ -361,8 +360,10 @@ impl Subtree {
             "count_changed_at is too low: {:?} < {exact:?}",
             self.stats
         );
+        assert!(self.stats.changed_at >= exact.changed_at, "changed_at is too low");
         match &*self.node {
             Node::Leaf(leaf) => {
+                assert!(leaf.iter().all(|entry| entry.newest_revision().main <= self.stats.changed_at));
                 assert!(leaf.len() <= super::leaf::LEAF_MAX.get());
                 assert!(leaf.iter().is_sorted_by(|a, b| a.key() < b.key()));
                 assert_eq!(
@@ -400,7 +401,7 @@ impl Subtree {
 }
 
 impl Node {
-    /// Computes the node's statistics. A leaf's `count_changed_at` is 0, because it cannot be
+    /// Computes the node's statistics. A leaf's revisions are 0, because they cannot be
     /// derived from the entries.
     fn stats(&self) -> Stats {
         match self {

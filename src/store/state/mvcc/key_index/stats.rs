@@ -16,6 +16,8 @@ pub(crate) struct Stats {
     /// No key in the subtree was created or deleted after this main revision, so `live` is exact
     /// from it on. It may be too high after a split, but is never too low.
     pub(crate) count_changed_at: i64,
+    /// No key in the subtree has a version after this main revision. It may also be too high.
+    pub(crate) changed_at: i64,
 }
 
 /// The change that a write makes to the statistics of its leaf and all ancestors.
@@ -29,6 +31,8 @@ pub(crate) struct StatsDelta {
     pub stale: i64,
     /// The write's main revision if it created or deleted a key, and 0 otherwise.
     pub(crate) count_changed_at: i64,
+    /// The write's main revision.
+    pub(crate) changed_at: i64,
 }
 
 /// The bounds of a scan: `lower <= key < upper`. `None` is unbounded.
@@ -52,6 +56,12 @@ impl Stats {
         self.bytes = self.bytes.strict_add_signed(delta.bytes);
         self.stale = self.stale.strict_add_signed(delta.stale);
         self.count_changed_at = self.count_changed_at.max(delta.count_changed_at);
+        self.changed_at = self.changed_at.max(delta.changed_at);
+    }
+
+    /// Returns the statistics with the revisions of `other`, which a leaf's entries do not give.
+    pub(crate) fn with_revisions_of(self, other: &Self) -> Self {
+        Self { count_changed_at: other.count_changed_at, changed_at: other.changed_at, ..self }
     }
 
     /// Returns the combined statistics of two subtrees.
@@ -61,6 +71,7 @@ impl Stats {
             bytes: self.bytes + other.bytes,
             stale: self.stale + other.stale,
             count_changed_at: self.count_changed_at.max(other.count_changed_at),
+            changed_at: self.changed_at.max(other.changed_at),
         }
     }
 }
@@ -68,10 +79,11 @@ impl Stats {
 impl StatsDelta {
     /// Returns the delta for inserting an entry whose first version is `version`.
     pub(crate) fn for_new_entry(version: &Version) -> Self {
+        let changed_at = version.main;
         if version.is_tombstone {
-            return Self { stale: 1, ..Self::default() };
+            return Self { stale: 1, changed_at, ..Self::default() };
         }
-        Self { live: 1, bytes: version.size.into(), stale: 0, count_changed_at: version.revision().main }
+        Self { live: 1, bytes: version.size.into(), stale: 0, count_changed_at: changed_at, changed_at }
     }
 }
 
