@@ -116,7 +116,7 @@ class PartialRun(unittest.TestCase):
         (self.root / "docs/src").mkdir(parents=True)
         for name in page.FILES:
             shutil.copy(binaries.REPOSITORY / name, self.root / name)
-        setup = {"hardware": "2 cores", "etcd version": "3.7.3", "kelson build": "a", "kelson commit": "abc"}
+        setup = {"hardware": "2 cores", "etcd version": "3.7.5", "kelson build": "a", "kelson commit": "abc"}
         self.result = Result(setup, [], is_standard=False, rounds=1, seconds=5, is_comparable=True)
         table = {"Idle and empty": {"etcd": [1000.0], "kelson": [2000.0]}}
         self.result.tables = {MEMORY: table}
@@ -135,7 +135,7 @@ class PartialRun(unittest.TestCase):
         for name in ("storage", "headlines"):
             lines = zip(self.before[name].splitlines(), after[name].splitlines(), strict=True)
             (replaced,) = (new for old, new in lines if old not in new)
-            self.assertRegex(replaced, r"Idle and empty.* 1,000 \| 2,000 \| 2.00 \| `abc`, 1 × 5 s")
+            self.assertRegex(replaced, r"Idle and empty.* 1,000 \| 2,000 \| 2.00 \| `abc`, 1 × 5 s, etcd 3.7.5")
         difference = set(after["etcd-ahead"].splitlines()) ^ set(self.before["etcd-ahead"].splitlines())
         expected = "| [Idle and empty: memory, MB](#memory-disk-and-restart) | 1,000 | 2,000 | 2.00 |"
         self.assertEqual(difference, {expected})
@@ -158,7 +158,6 @@ class PartialRun(unittest.TestCase):
             "options changed": {"is_comparable": False},
             "no commit": {"setup": {}},
             "hardware": {"setup": self.result.setup | {"hardware": "4 cores"}},
-            "etcd's version": {"setup": self.result.setup | {"etcd version": "3.7"}},
         }
         for message, changes in cases.items():
             self.assertRaisesRegex(SystemExit, message, self.update, **changes)

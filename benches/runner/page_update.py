@@ -16,7 +16,8 @@ def render(table: Cells) -> str:
 
 
 def describe(result: Result) -> str:
-    return f"`{result.setup['kelson commit']}`, {result.rounds} × {result.seconds:g} s"
+    setup = result.setup
+    return f"`{setup['kelson commit']}`, {result.rounds} × {result.seconds:g} s, etcd {setup['etcd version']}"
 
 
 def read(path: Path, setup: str) -> Result:
@@ -30,7 +31,6 @@ def read(path: Path, setup: str) -> Result:
         f"options changed the workload: {' '.join(result.arguments)}": not result.is_comparable,
         "`kelson --version` named no commit": "kelson commit" not in result.setup,
         "the hardware differs from the page's": f"Hardware: {result.setup.get('hardware')}." not in setup,
-        "etcd's version differs from the page's": f"etcd {result.setup.get('etcd version')}," not in setup,
     }
     for problem, is_present in problems.items():
         if is_present:

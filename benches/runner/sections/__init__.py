@@ -15,6 +15,7 @@ from . import (
     migration,
     operations,
     pods,
+    published,
     reads,
     restore,
     scaling,
@@ -51,6 +52,7 @@ COMMANDS: dict[str, dict[str, Section]] = {
     "background": {"maintenance": background.maintenance, "backup": background.backup},
     "large": {"store": large.store, "new-member": large.new_member},
     "churn": {"compressible": pods.compressible, "incompressible": pods.incompressible},
+    "published": {"pod-puts": published.pod_puts, "steady-nodes": published.steady_nodes},
     "history": {"history": pods.history},
     "restart": {"crashes": large.crashes},
     "recovery": {

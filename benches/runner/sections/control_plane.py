@@ -21,7 +21,7 @@ WARM_UP_SECONDS = 1
 PAGE_KEYS = 10_000
 
 
-def first_list(trial: Trial, members: list[Member], row: str, pods: int) -> Samples:
+def list_pods(trial: Trial, members: list[Member], row: str, pods: int) -> Samples:
     """Lists the Pods once on each member, and yields the means."""
     pids = [member.pid for member in members]
     arguments = f"list --prefix /registry/pods/ --keys {pods} --limit {PAGE_KEYS}"
@@ -65,9 +65,10 @@ def updates(trial: Trial, members: list[Member], row: str, rate: int, values: st
 def api_servers(trial: Trial) -> Samples:
     counts = {resource: max(trial.scaled(count), CLIENTS) for resource, count in OBJECTS.items()}
     for name, values in VALUES.items():
-        list_row = f"First list of {counts['pods']:,} Pods, {name}"
+        # etcd's first list is its slowest.
+        lists = [f"{which} list of {counts['pods']:,} Pods, {name}" for which in ("First", "Repeated")]
         rates = {f"Kubernetes, {rate} writes a second, {name}": rate for rate in WRITES_PER_SECOND}
-        if not any(map(trial.wants, [*rates, list_row])):
+        if not any(map(trial.wants, [*rates, *lists])):
             continue
         with trial.members(3) as members:
             tls.secure_peers(members, trial.directory)
@@ -78,6 +79,7 @@ def api_servers(trial: Trial) -> Samples:
             trial.settle()
             for row in filter(trial.wants, rates):
                 yield from updates(trial, members, row, rates[row], values)
-            # The list comes last, so that its garbage does not count towards the other rows.
-            if trial.wants(list_row):
-                yield from first_list(trial, members, list_row, counts["pods"])
+            # The lists come last, so that their garbage does not count towards the other rows.
+            if any(map(trial.wants, lists)):
+                for row in lists:
+                    yield from list_pods(trial, members, row, counts["pods"])

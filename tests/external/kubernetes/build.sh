@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 # Builds the Kubernetes control plane that run.sh starts: kube-apiserver, kube-controller-manager, kube-scheduler and kubectl, from their
 # published Go modules. k8s.io/kubernetes is published with `replace` lines to folders that the module does not contain; here they become the
-# staging modules of the same release (v1.37.2 is v0.37.2).
+# staging modules of the same release (v1.38.0 is v0.38.0).
 #
 # usage: tests/external/kubernetes/build.sh [DIR]     binaries go to DIR (default ~/.cache/kelson-kube/bin); what is there already is kept.
 # Needs Go 1.27. About half an hour on two busy cores the first time, 5 GB of build cache.
 set -euo pipefail
-release=${KUBE_RELEASE:-1.37.2}
+release=${KUBE_RELEASE:-1.38.0}
 out=${1:-$HOME/.cache/kelson-kube/bin}
 programs=(kube-apiserver kube-controller-manager kube-scheduler kubectl)
 

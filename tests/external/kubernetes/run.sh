@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs a real Kubernetes control plane (kube-apiserver, kube-controller-manager, kube-scheduler 1.37) on one kelson member with its data on
+# Runs a real Kubernetes control plane (kube-apiserver, kube-controller-manager, kube-scheduler 1.38) on one kelson member with its data on
 # disk: thousands of objects, a Deployment whose Pods are scheduled to nodes without kubelets, watches, paged lists, a custom resource, and a
 # SIGKILL of the member in the middle of it. Every check is a line, `ok NAME` or `FAIL NAME: why`; figures come at the end.
 #
@@ -18,6 +18,9 @@
 #
 #        tests/external/kubernetes/run.sh memory [--seconds N] [--json FILE] [--keep DIR]
 # says how much memory kelson takes, and etcd, a minute after a control plane with three nodes has started on it.
+#
+#        tests/external/kubernetes/run.sh reads [--seconds N] [--before KELSON] [--keep DIR]
+# times consistent lists and GETs, and a Deployment's rollout, on three members of etcd and of kelson.
 #
 #        tests/external/kubernetes/run.sh soak [--etcd] [--minutes N] [--objects N] [--rate N] [--json FILE] [--keep DIR]
 # keeps a control plane with 5,000 objects for an hour, changes two a second, says what the store takes meanwhile, and finds all at the end.
@@ -56,7 +59,7 @@ for program in kube-apiserver kube-controller-manager kube-scheduler; do
 done
 export PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
 scenario=scenario
-if [ "${1:-}" = move ] || [ "${1:-}" = memory ] || [ "${1:-}" = soak ] || [ "${1:-}" = heal ] || [ "${1:-}" = undo ] || [ "${1:-}" = switch ]; then
+if [ "${1:-}" = move ] || [ "${1:-}" = memory ] || [ "${1:-}" = reads ] || [ "${1:-}" = soak ] || [ "${1:-}" = heal ] || [ "${1:-}" = undo ] || [ "${1:-}" = switch ]; then
   scenario=$1
   shift
 fi
