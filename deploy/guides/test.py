@@ -2,7 +2,7 @@
 """Runs what the guides say, on data that an etcd has left, with stand-ins for systemd, the kubelet, etcd-manager and Talos.
 
 usage: deploy/guides/test.py KELSON
-environment: KELSON_PEERS, where etcd 3.7.3 and etcdctl are (default ~/.cache/kelson-peers)
+environment: KELSON_PEERS, where etcd 3.7.5 and etcdctl are (default ~/.cache/kelson-peers)
 Needs PyYAML and openssl. Patroni's guide needs Patroni and PostgreSQL, and is left out without them."""
 
 import importlib.util

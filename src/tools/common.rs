@@ -33,7 +33,7 @@ const SERVER_FLAGS: [&str; 8] = [
     KMS.name,
 ];
 /// The etcd release whose tools are emulated.
-const ETCD_TOOLS_VERSION: &str = "3.7.3";
+const ETCD_TOOLS_VERSION: &str = "3.7.5";
 
 /// Reads [`KEY_FILE`] and [`KMS`].
 pub(crate) fn encryption(matches: &Matches) -> Encryption {

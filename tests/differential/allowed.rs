@@ -1,4 +1,4 @@
-//! The permitted differences from etcd 3.7.3, each with its reason. Any other difference fails the
+//! The permitted differences from etcd 3.7.5, each with its reason. Any other difference fails the
 //! test.
 //!
 //! Some differences are not exercised here, because the request is never sent, would crash etcd or

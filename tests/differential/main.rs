@@ -1,4 +1,4 @@
-//! Differential test: sends identical random requests to etcd 3.7.3 and kelson, and compares every
+//! Differential test: sends identical random requests to etcd 3.7.5 and kelson, and compares every
 //! field of every response.
 //!
 //! It needs an etcd binary, so a plain `cargo test` only prints how to run it:
@@ -41,7 +41,7 @@ use options::Options;
 
 fn main() -> ExitCode {
     if std::env::var_os("KELSON_DIFFERENTIAL").is_none() {
-        println!("compares kelson with etcd 3.7.3: KELSON_DIFFERENTIAL=1 cargo test --test differential -- --help");
+        println!("compares kelson with etcd 3.7.5: KELSON_DIFFERENTIAL=1 cargo test --test differential -- --help");
         return ExitCode::SUCCESS;
     }
     let options = match Options::from_args() {

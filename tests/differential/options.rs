@@ -34,7 +34,7 @@ impl Options {
             Arg::new(id).long(id).value_name("N").value_parser(value_parser!(u64)).help(help)
         };
         let mut command = Command::new("differential")
-            .about("Sends the same random requests to etcd 3.7.3 and to kelson, and compares the answers")
+            .about("Sends the same random requests to etcd 3.7.5 and to kelson, and compares the answers")
             .after_help(
                 "KELSON_PEERS names the directory of the etcd binary, KELSON_BIN a kelson other than the one just built.",
             )
@@ -90,8 +90,8 @@ impl Options {
 fn etcd_binary() -> Result<PathBuf, String> {
     etcd_tool("etcd").ok_or_else(|| {
         format!(
-            "no etcd in {}: unpack etcd-v3.7.3-linux-amd64.tar.gz from https://github.com/etcd-io/etcd/releases, or \
-             build it with `git clone --branch v3.7.3 https://github.com/etcd-io/etcd && make -C etcd build`, put the \
+            "no etcd in {}: unpack etcd-v3.7.5-linux-amd64.tar.gz from https://github.com/etcd-io/etcd/releases, or \
+             build it with `git clone --branch v3.7.5 https://github.com/etcd-io/etcd && make -C etcd build`, put the \
              file `etcd` there, or name its directory in KELSON_PEERS",
             search_dir().display()
         )

@@ -196,7 +196,7 @@ fn documented_flags_and_metrics_exist() {
             let words: Vec<_> = command.split(' ').map(str::to_owned).collect();
             help(&words).unwrap()
         });
-    let known = own.chain([read("docs/src/reference/flags.md"), read("tests/fixtures/etcd-3.7.3-tools.txt")]);
+    let known = own.chain([read("docs/src/reference/flags.md"), read("tests/fixtures/etcd-3.7.5-tools.txt")]);
     let known = known.collect::<String>() + "--members --help --version --config-file";
     let (known, metrics) = (flags(&known), read("docs/src/reference/metrics.md"));
     let is_metric = |word: &str| {

@@ -140,7 +140,7 @@ pub enum Command {
         /// --target-dir target/mutants
         #[arg(long)]
         binary: Option<PathBuf>,
-        /// Path to etcd 3.7.3, for the known-good etcd cases and those with serializable reads or
+        /// Path to etcd 3.7.5, for the known-good etcd cases and those with serializable reads or
         /// without fsync
         #[arg(long)]
         etcd: Option<PathBuf>,

@@ -114,4 +114,4 @@ def test_a_failed_test_shows_the_log(pytester):
 def test_the_script_etcd_is_the_program():
     script = "from kelson.program import etcd; etcd()"
     ran = subprocess.run([sys.executable, "-c", script, "--version"], capture_output=True, text=True, env=os.environ)
-    assert ran.stdout.startswith("etcd Version: 3.7.3"), ran
+    assert ran.stdout.startswith("etcd Version: 3.7.5"), ran

@@ -66,7 +66,7 @@ pub fn missing_feature(feature: &str) -> String {
 
 /// The etcd release that kelson is compatible with, as reported by `/version` and
 /// `Maintenance.Status`.
-pub const ETCD_VERSION: &str = "3.7.3";
+pub const ETCD_VERSION: &str = "3.7.5";
 /// The etcd cluster version that kelson advertises.
 pub const ETCD_CLUSTER_VERSION: &str = "3.7.0";
 

@@ -23,7 +23,7 @@ const REQUIRED_SERIES: [&str; 23] = [
     "etcd_server_quota_backend_bytes 2147483648",
     "etcd_network_client_grpc_sent_bytes_total 0",
     "etcd_network_client_grpc_received_bytes_total 0",
-    "etcd_server_version{server_version=\"3.7.3\"} 1",
+    "etcd_server_version{server_version=\"3.7.5\"} 1",
     "etcd_server_slow_apply_total 0",
     "etcd_server_slow_read_indexes_total 0",
     "etcd_debugging_mvcc_keys_total 0",

@@ -5,7 +5,7 @@
 # usage: tests/external/etcd-e2e/build.sh [DIR]     programs and certificates go to DIR (default ~/.cache/kelson-etcd-e2e); what is there already is kept
 # Needs Go 1.27. Some minutes and 1 GB of build cache the first time.
 set -euo pipefail
-release=3.7.3
+release=3.7.5
 out=${1:-$HOME/.cache/kelson-etcd-e2e}/$release
 if [ -f "$out/complete" ]; then
   echo "$out"

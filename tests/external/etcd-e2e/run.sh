@@ -9,7 +9,7 @@
 #   --keep DIR    keeps each test's output there; without it only that of unexpected failures is printed, its end
 # environment:
 #   KELSON        the binary (default target/release/kelson)
-#   KELSON_PEERS  folder of etcd, etcdctl and etcdutl 3.7.3, for --etcd (default ~/.cache/kelson-peers)
+#   KELSON_PEERS  folder of etcd, etcdctl and etcdutl 3.7.5, for --etcd (default ~/.cache/kelson-peers)
 #   E2E_CACHE     where build.sh puts the tests (default ~/.cache/kelson-etcd-e2e)
 #
 # Takes a quarter of an hour on two cores. Needs Linux, Go for the first run, python3, curl, `unshare`, `setpriv` and `ip`; no root where users

@@ -121,7 +121,7 @@ async fn peer_port_serves_version_over_http1() {
     socket.write_all(request.as_bytes()).await.unwrap();
     let mut response = String::new();
     socket.read_to_string(&mut response).await.unwrap();
-    assert!(response.starts_with("HTTP/1.1 200") && response.contains("\"etcdserver\":\"3.7.3\""), "{response}");
+    assert!(response.starts_with("HTTP/1.1 200") && response.contains("\"etcdserver\":\"3.7.5\""), "{response}");
     shutdown(servers).await;
 }
 

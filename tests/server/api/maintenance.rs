@@ -20,7 +20,7 @@ async fn status_reports_version_sizes_and_raft_state() {
     member.put("k", "v").await;
     let status = status(&member).await;
     let header = status.header.unwrap();
-    assert_eq!((status.version.as_str(), status.storage_version.as_str()), ("3.7.3", "3.7.0"));
+    assert_eq!((status.version.as_str(), status.storage_version.as_str()), ("3.7.5", "3.7.0"));
     assert!(status.db_size >= status.db_size_in_use && status.db_size_in_use > 0, "{status:?}");
     assert_eq!((status.leader, status.is_learner, header.revision), (header.member_id, false, 2));
     assert!(status.raft_index >= status.raft_applied_index && status.raft_applied_index > 0);

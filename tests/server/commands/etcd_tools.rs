@@ -27,7 +27,7 @@ use crate::helpers::KELSON;
 use crate::helpers::clients::Connect;
 use crate::operations::process_lifecycle::{first_line, start};
 
-const RECORDED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/etcd-3.7.3-tools.txt");
+const RECORDED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/etcd-3.7.5-tools.txt");
 const TOOLS: [&str; 2] = ["etcdctl", "etcdutl"];
 /// etcdctl 3.7 prints its help for this command. kelson runs it, which `legacy_tools` checks.
 const LEGACY_COMMAND: &str = "etcdctl snapshot status ";

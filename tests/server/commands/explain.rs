@@ -369,7 +369,7 @@ async fn explain_and_top_work_against_etcd() {
     let Some(etcd) = etcd_tool("etcd") else { return println!("left out: put etcd into ~/.cache/kelson-peers") };
     let member = TestServer::start_etcd(&etcd).await;
     let (text, _) = run_kelson("explain", &member.endpoint, &["--time", "10ms"]);
-    assert!(text.contains(" leader ") && text.contains(" 3.7.3 ") && !text.contains("no metrics"), "{text}");
+    assert!(text.contains(" leader ") && text.contains(" 3.7.5 ") && !text.contains("no metrics"), "{text}");
     let (text, code) = run_kelson("top", &member.endpoint, &["--interval", "100ms"]);
     assert!(text.contains("leader default") && code == Some(0), "{text}");
 }

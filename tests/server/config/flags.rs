@@ -417,7 +417,7 @@ fn version_output_has_etcd_format() {
     let text = String::from_utf8(output.stdout).unwrap();
     let keys: Vec<_> = text.lines().map(|line| line.split_once(": ").unwrap().0).collect();
     assert_eq!(keys, ["etcd Version", "Git SHA", "Go Version", "Go OS/Arch", "kelson"]);
-    assert!(text.starts_with("etcd Version: 3.7.3\n"));
+    assert!(text.starts_with("etcd Version: 3.7.5\n"));
 }
 
 #[test]

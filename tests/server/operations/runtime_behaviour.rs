@@ -58,7 +58,7 @@ async fn startup_and_shutdown_log_etcd_lines() {
     let printed = parse_log(&log);
     let start = find_entry(&printed, "starting an etcd server");
     for (key, value) in [
-        ("etcd-version", json!("3.7.3")),
+        ("etcd-version", json!("3.7.5")),
         ("member-initialized", json!(false)),
         ("name", json!("m")),
         ("heartbeat-interval", json!("100ms")),

@@ -20,7 +20,7 @@ pub fn etcd_dir() -> Option<PathBuf> {
     }
     println!("skipped: no etcd, etcdctl, etcdutl in {}", search_dir().display());
     println!(
-        "take them from https://github.com/etcd-io/etcd/releases/tag/v3.7.3 and set KELSON_PEERS to their directory"
+        "take them from https://github.com/etcd-io/etcd/releases/tag/v3.7.5 and set KELSON_PEERS to their directory"
     );
     None
 }

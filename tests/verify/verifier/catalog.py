@@ -350,7 +350,7 @@ SUITES = (
     ),
     Suite(
         "kubernetes-latest", "compatibility",
-        "The `kubernetes` suite also passes with Kubernetes 1.37.2.",
+        "The `kubernetes` suite also passes with Kubernetes 1.38.0.",
         formats.COUNTED_CHECKS, (tools.OPENSSL, tools.LATEST_KUBERNETES),
         full="env -u KUBE_BIN " + kubernetes("--members 1"),
     ),

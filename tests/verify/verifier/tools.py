@@ -2,7 +2,7 @@
 
 from .suite import Tool
 
-ETCD_VERSION = "3.7.3"
+ETCD_VERSION = "3.7.5"
 KUBERNETES_VERSION = "1.34.3"
 
 ROOT = Tool("root privileges", '[ "$(id -u)" = 0 ]')
@@ -86,8 +86,8 @@ KUBERNETES = conda(
 )
 # build.sh keeps cached programs of any version.
 LATEST_KUBERNETES = Tool(
-    "Kubernetes 1.37.2",
-    install='"$(tests/external/kubernetes/build.sh)/kube-apiserver" --version | grep -F v1.37.2',
+    "Kubernetes 1.38.0",
+    install='"$(tests/external/kubernetes/build.sh)/kube-apiserver" --version | grep -F v1.38.0',
     needs=(GO,),
 )
 

@@ -46,7 +46,7 @@ pub struct Options {
     pub only: Vec<String>,
     /// kelson, built with the feature `mutants`.
     pub binary: PathBuf,
-    /// etcd 3.7.3.
+    /// etcd 3.7.5.
     pub etcd: Option<PathBuf>,
     /// etcd 3.5.0.
     pub etcd_3_5_0: Option<PathBuf>,

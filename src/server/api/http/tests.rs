@@ -135,7 +135,7 @@ async fn healthy_member_passes_all_checks() {
     ] {
         assert_eq!(get(&endpoints, uri).await, ok(lines), "{uri}");
     }
-    let version = r#"{"etcdserver":"3.7.3","etcdcluster":"3.7.0","storage":"3.7.0"}"#;
+    let version = r#"{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0"}"#;
     assert_eq!(get(&endpoints, "/version").await, format!("200\ncontent-type: application/json\n\n{version}"));
 }
 
@@ -325,7 +325,7 @@ async fn peer_listener_serves_etcd_peer_endpoints() {
     let metrics = Arc::new(Metrics::new(&Config::for_test()));
     let endpoints = HttpEndpoints::for_peers(Arc::new(FakeMember::default()), metrics);
     let version = round_trip(&endpoints, request("GET", "/version")).await;
-    assert!(version.ends_with(r#"{"etcdserver":"3.7.3","etcdcluster":"3.7.0","storage":"3.7.0"}"#), "{version}");
+    assert!(version.ends_with(r#"{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0"}"#), "{version}");
     let id = "x-etcd-cluster-id: a7ef944b95711739";
     let members = concat!(
         r#"[{"clientURLs":["http://127.0.0.1:1"],"id":7,"name":"a","peerURLs":["http://127.0.0.1:1"]},"#,
@@ -339,7 +339,7 @@ async fn peer_listener_serves_etcd_peer_endpoints() {
     let older = HttpEndpoints::for_peers(Arc::new(member), Arc::new(Metrics::new(&Config::for_test())));
     assert!(round_trip(&older, request("GET", "/downgrade/enabled")).await.ends_with("\ntrue"));
     let version = round_trip(&older, request("GET", "/version")).await;
-    assert!(version.ends_with(r#"{"etcdserver":"3.7.3","etcdcluster":"3.6.0","storage":"3.6.0"}"#), "{version}");
+    assert!(version.ends_with(r#"{"etcdserver":"3.7.5","etcdcluster":"3.6.0","storage":"3.6.0"}"#), "{version}");
     let hash = async |body: &'static str| {
         let request = request("GET", "/members/hashkv").map(|()| Bytes::from_static(body.as_bytes()));
         let response = endpoints.handle(request).await;
