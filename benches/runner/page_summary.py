@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from . import tables
-from .results import ANONYMOUS, DISK, MEMORY, P99, RATE, TIME
+from .results import ANONYMOUS, DISK, MEMORY, P50, P99, RATE, TIME
 from .sections.failover import GAP
 from .sections.kubernetes import CPU_SHARE
 
@@ -21,6 +21,7 @@ PRODUCTION = "Kubernetes, 500 writes a second"
 LARGE_STORE = "170,000 Pods under churn, peak during the updates"
 # The README's rows, each as a metric and a row name of the page.
 HEADLINES = [
+    (P50, "Consistent list, Kubernetes 1.38, at random times"),
     (CPU_SHARE, f"{PRODUCTION}, plain"),
     (P99, f"{PRODUCTION}, plain, update"),
     (MEMORY, f"{PRODUCTION}, plain"),
