@@ -2,6 +2,8 @@
 // somebody looks.
 
 const PATIENCE = 4000;
+const PROBE_PATIENCE = 2000;
+const LOGIN_PATIENCE = 15000;
 
 export const at = (id) => document.getElementById(id);
 
@@ -25,6 +27,12 @@ export class Refusal extends Error {
   }
 }
 
+export class NoLeader extends Refusal {
+  constructor() {
+    super('This member has no leader, so it cannot serve reads or logins. It may be cut off, or the cluster has lost its quorum. Open this page on another member.');
+  }
+}
+
 /** A page or a call of a member. Whoever was logged in says so to members only. */
 export async function fetched(url, options = {}) {
   const token = sessionStorage.getItem('token');
@@ -34,8 +42,16 @@ export async function fetched(url, options = {}) {
     return await fetch(url, { ...options, headers, signal, cache: 'no-store' });
   } catch (error) {
     if (options.signal?.aborted) throw error;
+    const isHeldBack = error.name === 'TimeoutError' && url.startsWith(`${home}/`) && !url.endsWith('/metrics');
+    if (isHeldBack && await isLeaderless()) throw new NoLeader();
     throw new Refusal(reasonOf(url, error, options.patience ?? PATIENCE));
   }
+}
+
+/** A member without a leader holds back reads, logins and even denials. Its metrics need neither a quorum nor a user. */
+function isLeaderless() {
+  const metrics = fetched(`${home}/metrics`, { patience: PROBE_PATIENCE }).then((response) => response.text());
+  return metrics.then((text) => /^etcd_server_has_leader 0$/m.test(text), () => false);
 }
 
 /** Browsers do not say why a member was not reached; this names what it can be. */
@@ -65,12 +81,11 @@ export async function ask(path, request = {}, options = {}) {
 
 /** A page of the member that is looked at, as JSON. */
 export async function page(path, options = {}) {
-  const used = sessionStorage.getItem('token');
   const response = await fetched(`${home}${path}`, options);
   if (response.ok) return response.json();
   const text = (await response.text()).trim();
-  if (response.status !== 403) throw new Refusal(text, response.status);
-  throw used ? new Refusal('Permission denied.', 403) : refusalOf({ code: 16 }, used);
+  // No login form opens here, because a certificate may have identified the user.
+  throw new Refusal(response.status === 403 && text.includes('token') ? 'Log in to see this.' : text, response.status);
 }
 
 /** The error that an answer stands for; if it is for want of a user, and nobody has logged in meanwhile, one is asked for. */
@@ -82,6 +97,8 @@ export function refusalOf({ message, error, code }, used, status) {
     else if (used === sessionStorage.getItem('token')) endSession('Your session has expired. Log in again.');
     return new Refusal('Log in to see this.', 16);
   }
+  if (text.includes('permission denied')) return new Refusal('Your roles do not let you read this (permission denied).', 7);
+  if (text.includes('no leader')) return new NoLeader();
   return new Refusal(text, status === 404 ? 404 : code);
 }
 
@@ -133,9 +150,17 @@ function reload() {
 function endSession(reason) {
   sessionStorage.removeItem('token');
   sessionStorage.removeItem('user');
+  sessionStorage.removeItem('view');
   sessionStorage.setItem('ended', reason);
   history.replaceState(null, '', location.pathname + location.hash.split('/', 2).join('/'));
   reload();
+}
+
+/** The prefix and the key that the user chose last. They survive a reload, but not the end of the session. */
+export const remembered = () => JSON.parse(sessionStorage.getItem('view')) ?? {};
+
+export function remember(choices) {
+  if (!document.body.hidden) sessionStorage.setItem('view', JSON.stringify({ ...remembered(), ...choices }));
 }
 
 /** The keys that each part of the page has read last. */
@@ -171,7 +196,7 @@ export function showUser() {
 at('login').addEventListener('submit', async (event) => {
   event.preventDefault();
   try {
-    const { token } = await ask('auth/authenticate', { name: at('user').value, password: at('password').value });
+    const { token } = await ask('auth/authenticate', { name: at('user').value, password: at('password').value }, { patience: LOGIN_PATIENCE });
     sessionStorage.setItem('token', token);
     sessionStorage.setItem('user', at('user').value);
     // These keys were read before authentication was enabled.
@@ -182,7 +207,10 @@ at('login').addEventListener('submit', async (event) => {
     again();
     dispatchEvent(new HashChangeEvent('hashchange'));
   } catch (error) {
-    at('refused').textContent = error.message;
+    at('refused').textContent = error.message.includes('authentication failed') ? 'Wrong user name or password.' : error.message;
+    at('refused').className = 'trouble';
+    at('password').focus();
+    at('password').select();
   }
 });
 

@@ -1,11 +1,11 @@
 // The view of one key: its versions and deletions, their values, diffs between them, and the command that restores one.
 
-import { ask, at, page, Refusal } from './ask.js';
+import { ask, at, page, Refusal, remember } from './ask.js';
 import { bytes, make } from './plots.js';
 import { deletionsIn } from './replay.js';
 import { advertisedUrl } from './status.js';
 import { undoCommand } from './undo.js';
-import { base64Of, bytesOf, formsOf, leaseId, mayNeedMember, nameOf } from './values.js';
+import { base64Of, bytesOf, escaped, formsOf, HEX_BYTES_MAX, INVISIBLE, isChangedByParsing, leaseId, mayNeedMember, nameOf } from './values.js';
 
 const VERSIONS_PER_PAGE = 20;
 const RENDER_TIMEOUT_MS = 30000;
@@ -13,12 +13,23 @@ const RENDER_TIMEOUT_MS = 30000;
 const COLOURED_LINES_MAX = 5000;
 const LINE_CLASSES = { '+': 'added', '-': 'removed', '@': 'quiet' };
 const COMPACTED = 'Older revisions have been compacted. kelson history --from reads them from a backup.';
+const FORM_NOTES = {
+  Kubernetes: 'Decoded as by kubectl: the fields are sorted, and managedFields is left out.',
+  Hex: `At most the first ${HEX_BYTES_MAX / 1024} KiB are shown and compared.`,
+};
 
 /** Counts the user's choices, so that a late response cannot replace the view of a later choice. */
 let choices = 0;
 
 const note = (text) => make('p', { className: 'quiet' }, text);
 const render = (request) => page('/debug/render', { method: 'POST', body: JSON.stringify(request), patience: RENDER_TIMEOUT_MS });
+
+/** Returns the text with its invisible characters as highlighted escapes. */
+function marked(text) {
+  const fragment = document.createDocumentFragment();
+  text.split(INVISIBLE).forEach((run, index) => fragment.append(index % 2 ? make('mark', {}, escaped(run)) : run));
+  return fragment;
+}
 
 /**
  * Reads one page of versions and deletions, from `revision` backwards. `end` gives the reason if there are no older ones.
@@ -52,35 +63,47 @@ async function readVersions(key, revision) {
 async function describe({ key, value }, isRevealed) {
   const content = bytesOf(value);
   if (!mayNeedMember(bytesOf(key), content)) return { forms: formsOf(content), isSensitive: false };
+  const hidden = (reason) => [['Hidden', `This value is hidden, because it may be a Secret and ${reason}`]];
   try {
     const { yaml, is_secret: isSensitive } = await render({ key, value: { stored: value }, show_secrets: isRevealed });
-    const raw = isSensitive && !isRevealed ? [] : formsOf(content);
-    return { forms: yaml ? [['Kubernetes', yaml], ...raw] : raw, isSensitive };
+    const decoded = yaml && !isChangedByParsing(content) ? [['Kubernetes', yaml]] : [];
+    if (!isSensitive || isRevealed) return { forms: [...decoded, ...formsOf(content)], isSensitive };
+    return { forms: decoded.length ? decoded : hidden('masking would change its numbers or names.'), isSensitive };
   } catch (error) {
-    const hidden = [['Kubernetes', `This value is hidden, because it may be a Secret and the member did not decode it: ${error.message}`]];
-    return { forms: isRevealed ? formsOf(content) : hidden, isSensitive: true };
+    return { forms: isRevealed ? formsOf(content) : hidden(`the member did not decode it: ${error.message}`), isSensitive: true };
   }
 }
 
-/** Returns the lines of a diff from the older version to the newer one, in the given form. */
+/** Returns the lines of a diff from the older version to the newer one, in the given form if both have it. */
 async function compare(pair, form, isRevealed) {
   const sorted = pair.toSorted((a, b) => Number(BigInt(a.mod_revision) - BigInt(b.mod_revision)));
-  const [previous, value] = await Promise.all(sorted.map(async (version) => {
-    const { forms } = await describe(version, isRevealed);
-    const [name, text] = forms.find(([name]) => name === form) ?? forms[0];
-    // Masked values are comparable only if one request decodes both objects.
-    return name === 'Kubernetes' ? { stored: version.value } : { text };
-  }));
+  const described = await Promise.all(sorted.map(async (version) => new Map((await describe(version, isRevealed)).forms)));
+  const common = [form, ...described[0].keys()].find((name) => described.every((forms) => forms.has(name)));
+  if (!common || common === 'Hidden') return ['These values cannot be compared while a possible Secret is masked. Select that version, and press Show secret.'];
+  // Masked values are comparable only if one request decodes both objects.
+  const [previous, value] = sorted.map((version, index) => (common === 'Kubernetes' ? { stored: version.value } : { text: described[index].get(common) }));
   const { diff } = await render({ key: pair[0].key, previous, value, show_secrets: isRevealed });
   if (diff === null) return ['These values have too many lines to compare.'];
-  if (!diff) return [pair[0].value === pair[1].value ? 'The values are identical.' : 'The values differ, but not in this form.'];
-  const text = `From revision ${sorted[0].mod_revision} to ${sorted[1].mod_revision}:\n${diff}`;
+  if (!diff) return [pair[0].value === pair[1].value ? 'The values are identical.' : `The values differ, but not in the ${common} form.`];
+  const text = `From revision ${sorted[0].mod_revision} to ${sorted[1].mod_revision}, in the ${common} form:\n${diff}`;
   const lines = text.split(/(?<=\n)/);
-  return lines.length > COLOURED_LINES_MAX ? [text] : lines.map((line) => make('span', { className: LINE_CLASSES[line[0]] ?? '' }, line));
+  return lines.length > COLOURED_LINES_MAX ? [marked(text)] : lines.map((line) => make('span', { className: LINE_CLASSES[line[0]] ?? '' }, marked(line)));
 }
 
-function undoAdvice({ key, versions, selected }, text) {
-  if (/^ {2}deletionTimestamp: /m.test(text)) return note('Kubernetes was already deleting this version. To restore the object, select an earlier one.');
+/** Returns the reason why `kelson undo` would not restore a version, or null. */
+async function obstacleTo(version, newest, text) {
+  if (/^(?: {2}deletionTimestamp: | {4}"deletionTimestamp": ")/m.test(text)) return 'Kubernetes was already deleting this version. To restore the object, select an earlier one.';
+  if (newest.until === 0n && newest.value === version.value && newest.lease === version.lease) return 'This version equals the latest one, so there is nothing to restore.';
+  if (!version.lease) return null;
+  const lease = `its lease ${leaseId(version.lease)}`;
+  return ask('lease/timetolive', { ID: version.lease }).then(
+    ({ TTL }) => (TTL === '-1' ? `This version cannot be restored, because ${lease} has expired or was revoked.` : null),
+    ({ message }) => `This version can be restored only while ${lease} exists, which could not be checked: ${message}`);
+}
+
+async function undoAdvice({ key, versions, selected }, text) {
+  const obstacle = await obstacleTo(versions[selected], versions[0], text);
+  if (obstacle) return note(obstacle);
   // A Namespace is deleted with its objects, and must be restored after them.
   const namespace = versions[0].isDeletion && /^\/registry\/namespaces\/([a-z\d-]+)$/.exec(nameOf(key))?.[1];
   const user = sessionStorage.getItem('token') && sessionStorage.getItem('user');
@@ -88,6 +111,7 @@ function undoAdvice({ key, versions, selected }, text) {
   if (!command) return note('A command line cannot name this key, because it contains a NUL byte. Run kelson undo on a shorter prefix.');
   return make('div', { className: 'undo' }, make('h3', {}, 'Restore this version'),
     note(`This command prints a plan for ${namespace ? 'the namespace and its objects' : 'this key only'}. Review the plan, then repeat the command with --apply.`),
+    advertisedUrl()?.startsWith('https:') ? note('Add your TLS flags, such as --cacert.') : null,
     make('pre', {}, command));
 }
 
@@ -111,7 +135,7 @@ async function elementsOf(view) {
   const version = versions[selected];
   const { forms, isSensitive } = await describe(version, isRevealed);
   const [form, text] = forms.find(([name]) => name === view.form) ?? forms[0];
-  const content = compared < 0 ? [text] : await compare([versions[compared], version], form, isRevealed).catch((error) => [error.message]);
+  const content = compared < 0 ? [marked(text)] : await compare([versions[compared], version], form, isRevealed).catch((error) => [error.message]);
 
   const change = (changes) => draw(key, () => ({ ...view, ...changes }));
   const toggle = (name, isOn, changes) => make('button', { type: 'button', name, 'aria-pressed': String(isOn), onclick: () => change(changes) }, name);
@@ -129,8 +153,9 @@ async function elementsOf(view) {
       ...forms.map(([name]) => toggle(name, name === form, { form: name })),
       isSensitive ? toggle('Show secret', isRevealed, { isRevealed: !isRevealed }) : null),
     make('pre', { tabIndex: 0 }, ...content),
+    FORM_NOTES[form] ? note(FORM_NOTES[form]) : '',
     view.end ? note(view.end) : make('button', { type: 'button', name: 'older', onclick: () => draw(key, readOlder) }, 'Older revisions'),
-    version.until ? undoAdvice(view, forms[0][1]) : '',
+    version.until ? await undoAdvice(view, forms[0][1]) : '',
   ];
 }
 
@@ -143,13 +168,14 @@ async function draw(key, loadView) {
     elements = [note(error.message)];
   }
   if (choice !== choices) return;
-  const focused = document.activeElement?.name;
+  const focused = at('detail').contains(document.activeElement) && document.activeElement.name;
   at('detail').replaceChildren(make('h2', { tabIndex: 0 }, nameOf(key)), ...elements);
-  if (focused) at('detail').querySelector(`[name="${focused}"]`)?.focus();
+  if (focused) (at('detail').querySelector(`[name="${focused}"]`) ?? at('detail')).focus();
 }
 
 /** Shows the last value that a key had up to `revision`, where 0 is the latest. */
 export async function show(key, revision = 0n) {
+  remember({ key: base64Of(key), revision: String(revision) });
   await draw(key, async () => {
     const { versions, end } = await readVersions(key, revision);
     const selected = versions.findIndex(({ isDeletion }) => !isDeletion);

@@ -1,14 +1,14 @@
 // Builds the `kelson undo` command that the page suggests for a version of a key.
 
-import { encode } from './values.js';
+import { encode, spell } from './values.js';
 
-/** Quotes bytes as one shell word. Bytes outside printable ASCII need `$'…'`, which bash and zsh have. */
-function shellWord(bytes) {
-  const text = Array.from(bytes, (byte) => String.fromCharCode(byte)).join('');
-  if (/^[\w.,:/-]+$/.test(text)) return text;
-  if (/^[ -~]*$/.test(text)) return `'${text.replaceAll("'", "'\\''")}'`;
-  return `$'${text.replace(/[^\w.,:/-]/g, (character) => `\\${character.charCodeAt(0).toString(8).padStart(3, '0')}`)}'`;
-}
+const printed = (bytes) => `"$(printf '${bytes.map((byte) => `\\${byte.toString(8).padStart(3, '0')}`).join('')}')"`;
+
+/** A pasted tab would start a completion. A line feed stays in the quotes, because `$(…)` would drop it. */
+const quoted = (text) => (/^[\w.,:/-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''").replaceAll('\t', () => `'${printed([9])}'`)}'`);
+
+/** Quotes bytes as one word for any POSIX shell. */
+const shellWord = (bytes) => spell(bytes, quoted, printed);
 
 /** Returns null for a key with a NUL byte, which no argument can contain. */
 export function undoCommand(key, revision, { endpoint, user, namespace }) {
@@ -16,6 +16,7 @@ export function undoCommand(key, revision, { endpoint, user, namespace }) {
   const flag = (name, text) => (text ? ` --${name}=${shellWord(encode(text))}` : '');
   const command = `kelson undo${flag('endpoints', endpoint)}${flag('user', user)} --to=${revision}`;
   if (namespace) return command + flag('namespace', namespace);
-  const looksLikeFlag = String.fromCharCode(key[0]) === '-';
-  return `${command} ${looksLikeFlag ? '-- ' : ''}${shellWord(key)}`;
+  // Such a key must follow `--`, and `--apply` must precede that. The function lets the user append it all the same.
+  if (String.fromCharCode(key[0]) === '-') return `undo_key() { ${command} "$@" -- ${shellWord(key)}; }; undo_key`;
+  return `${command} ${shellWord(key)}`;
 }
