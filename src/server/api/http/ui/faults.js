@@ -54,6 +54,11 @@ const clientFaults = [
   return { button, isActive };
 });
 
+/** A page that is opened while all members are down has no cards. */
+const restartAll = faultButton('Restart all members', () => ask('/restart', [...states.values()].map(({ member }) => member)));
+restartAll.hidden = true;
+at('members').after(restartAll);
+
 function showClientFaults(state) {
   at('client-faults').hidden = state.members.length === 0;
   for (const { button, isActive } of clientFaults) {
@@ -75,7 +80,8 @@ export async function lookAtFaults() {
   const { members, writes } = said;
   showClientFaults(said);
   // This page may have come from nobody who has keys, or from one that is no more.
-  if (!here() && location.origin === control) lookFrom(members.find(({ state }) => state === 'running')?.endpoint ?? '');
+  if (!here() && location.origin === control) lookFrom((members.find(({ state }) => state === 'running') ?? members[0])?.endpoint ?? '');
+  restartAll.hidden = !members.length || members.some(({ state }) => state !== 'down');
   at('writes').hidden = !writes;
   for (const [name, number] of Object.entries(writes ?? {})) at(name).textContent = number.toLocaleString('en');
   at('lost').className = writes?.lost ? 'bad' : '';
@@ -100,7 +106,8 @@ function choices({ member, state, isApart }) {
   if (state === 'down') {
     // More than half must run for one to answer, so that those that are down may have to start together.
     const down = [...states.values()].filter((other) => other.state === 'down').map((other) => other.member);
-    return { Restart: () => ask('/restart', (states.size - down.length + 1) * 2 <= states.size ? down : member) };
+    const serving = [...states.values()].filter((other) => ['running', 'starting'].includes(other.state));
+    return { Restart: () => ask('/restart', (serving.length + 1) * 2 <= states.size ? down : member) };
   }
   return {
     Kill: () => ask('/kill', member),
@@ -114,16 +121,28 @@ function choices({ member, state, isApart }) {
   };
 }
 
-/** Buttons for a member by its name; none where `kelson dev` does not run it. */
-export function buttonsFor(name) {
-  const one = states.get(name);
-  return Object.entries(one ? choices(one) : {}).map(([text, act]) => faultButton(text, act));
+/** Shows a member's buttons in `place`; none where `kelson dev` does not run it. They are relabelled, so that they keep the focus. */
+export function buttonsIn(place, name) {
+  const offered = () => (states.has(name) ? choices(states.get(name)) : {});
+  const texts = Object.keys(offered());
+  while (place.children.length > texts.length) place.lastChild.remove();
+  while (place.children.length < texts.length) {
+    place.append(faultButton('', async (text) => {
+      // The request depends on the other members, which may have changed since the last poll.
+      await lookAtFaults();
+      await offered()[text]?.();
+    }));
+  }
+  texts.forEach((text, index) => {
+    if (place.children[index].textContent !== text) place.children[index].textContent = text;
+  });
+  place.hidden = !texts.length;
 }
 
 function faultButton(text, act) {
-  return make('button', { type: 'button', onclick: async () => {
+  return make('button', { type: 'button', onclick: async ({ target }) => {
     try {
-      await act();
+      await act(target.textContent);
       complain(null);
     } catch (error) {
       complain(error);

@@ -1,53 +1,127 @@
 // Keys: what they take by prefix, what they hold and held, how they change, and which leases they hang on.
 
-import { ask, at, complain, here, page, Refusal } from './ask.js';
+import { ask, at, complain, page, Refusal, remember } from './ask.js';
 import { show } from './detail.js';
 import { bytes, count, make, mapIn, rowsIn, shorten } from './plots.js';
 import { deletionsIn, watchResponses } from './replay.js';
-import { base64Of, bytesOf, encode, endOf, formsOf, leaseId, mayNeedMember, nameOf } from './values.js';
+import { base64Of, bytesOf, endOf, keyOf, leaseId, mayNeedMember, nameOf } from './values.js';
 
 const KEYS_MAX = 100;
 const EVENTS_MAX = 200;
 const LEASES_MAX = 50;
 const ROWS_MAX = 50;
-/** Writes are counted some seconds behind, so that a rate is over at least so many. */
-const LOOKS_MAX = 4;
+const PREVIEW_BYTES_MAX = 200;
 
 // ---- By prefix. ----
 
-/** When prefixes were looked at, and what had been written by then. */
-let looks = [];
-let lookedAt = null;
+/** The columns of the usage table: the heading, the value to sort by, and its format. */
+const COLUMNS = [
+  ['key or prefix', 'name'],
+  ['live size', 'live_bytes', bytes],
+  ['history', 'history_bytes', bytes],
+  ['keys', 'keys', count],
+  ['writes/s', 'writes_per_second', count],
+  ['watchers', 'watchers', count],
+  ['last manager', 'manager', (name) => shorten(name, 32)],
+];
+
+/** The last response of `/debug/usage`. */
+let usage = null;
+/** The member sorts by the sum of live size and history. */
+let order = { field: null, sign: -1 };
 
 export async function lookAtPrefixes() {
-  let prefixes;
   try {
-    prefixes = await page('/debug/prefixes');
+    usage = await page(`/debug/usage?limit=${ROWS_MAX}`, { patience: 30000 });
   } catch (error) {
+    usage = null;
     at('map').classList.add('empty');
     at('map').replaceChildren(make('p', { className: 'quiet' }, error.message));
     return;
   }
-  if (lookedAt !== here()) [looks, lookedAt] = [[], here()];
-  const [first] = looks;
-  const now = performance.now();
-  for (const one of prefixes) one.rate = first?.writes.has(one.prefix) ? Math.max(0, one.writes - first.writes.get(one.prefix)) / ((now - first.at) / 1000) : 0;
-  looks = [...looks, { at: now, writes: new Map(prefixes.map(({ prefix, writes }) => [prefix, writes])) }].slice(-LOOKS_MAX);
-  const choose = (prefix) => goTo(prefix && `${prefix}/`);
-  mapIn(at('map'), prefixes, choose);
-  if (!prefixes.length) at('map').replaceChildren(make('p', { className: 'quiet' }, sessionStorage.getItem('token') ? 'Your roles do not grant read access to any complete prefix.' : 'No keys.'));
-  rowsIn(at('prefixes'), ['prefix', 'size', 'keys', 'writes', 'watchers'], prefixes.slice(0, ROWS_MAX).map((one) => [
-    make('button', { type: 'button', onclick: () => choose(one.prefix) }, shorten(one.prefix, 48) || '(no prefix)'),
-    bytes(one.bytes), count(one.keys), `${count(one.rate)}/s`, count(one.watchers)]), '');
+  showUsage();
+  if (JSON.stringify(usage.readable) === JSON.stringify(readable)) return;
+  readable = usage.readable;
+  list();
+}
+
+function usageRows() {
+  const keys = usage.rows.map(({ key }) => atob(key));
+  return usage.rows.map((row, index) => {
+    const key = bytesOf(row.key);
+    const name = nameOf(key);
+    const hasRowsUnder = keys.some((other, number) => number !== index && other.startsWith(keys[index]));
+    const kind = !row.is_prefix ? 'key' : hasRowsUnder ? 'prefix, without the rows under it' : 'prefix';
+    const choose = () => {
+      goTo(name);
+      if (!row.is_prefix) show(key);
+    };
+    return { ...row, name: name || '(all keys)', kind, choose };
+  });
+}
+
+export function showUsage() {
+  if (!usage) return;
+  const rows = usageRows();
+  const rest = Object.values(usage.other).some(Boolean) ? [{ ...usage.other, name: 'Everything else', kind: 'not listed, so this table is incomplete' }] : [];
+  mapIn(at('map'), [...rows, ...rest].map((row) => ({ ...row, bytes: row.live_bytes + row.history_bytes, rate: row.writes_per_second })));
+  const { field, sign } = order;
+  if (field) rows.sort((a, b) => sign * ((a[field] ?? '') < (b[field] ?? '') ? -1 : Number((a[field] ?? '') > (b[field] ?? ''))));
+  const heads = COLUMNS.map(([heading, own]) => make('button', { type: 'button', name: own, title: 'Sort by this column', onclick: () => {
+    order = { field: own, sign: own === field ? -sign : ['name', 'manager'].includes(own) ? 1 : -1 };
+    showUsage();
+  } }, own === field ? `${heading} ${sign > 0 ? '↑' : '↓'}` : heading));
+  rowsIn(at('prefixes'), heads, [...rows, ...rest].map((row) => [
+    [row.choose ? make('button', { type: 'button', title: row.name, onclick: row.choose }, shorten(row.name)) : row.name, row.kind],
+    ...COLUMNS.slice(1).map(([, own, format]) => ((row[own] ?? null) === null ? '–' : format(row[own])))]), '');
+}
+
+// ---- The ranges that a user may read. ----
+
+/** Null if the user may read all keys, or until the member has reported the ranges. */
+let readable = null;
+/** The index of the range that the user chose. */
+let chosen = 0;
+/** Sorts after every key, in strings with one byte per character. */
+const NO_END = '\u0100';
+
+function boundsOf({ key, range_end: end }) {
+  if (!end) return [atob(key), `${atob(key)}\0`];
+  return [atob(key), end === 'AA==' ? NO_END : atob(end)];
+}
+
+function labelOf({ key, range_end: end }) {
+  const name = (base64) => shorten(nameOf(bytesOf(base64)), 48);
+  if (!end || atob(end) === `${atob(key)}\0`) return `key ${name(key)}`;
+  if (end === base64Of(endOf(bytesOf(key)))) return `prefix ${name(key)}`;
+  return end === 'AA==' ? `from ${name(key)}` : `from ${name(key)} to before ${name(end)}`;
+}
+
+/** Narrows a range to one that the user may read, if it overlaps any, and shows which one that is. */
+function narrowed(range) {
+  const [start, end] = boundsOf(range);
+  const overlaps = (readable ?? []).map(boundsOf).map(([from, to]) => [from > start ? from : start, to < end ? to : end]);
+  const used = [chosen, ...overlaps.keys()].find((index) => overlaps[index]?.[0] < overlaps[index]?.[1]);
+  const buttons = (readable ?? []).map((one, index) => make('button', { type: 'button', 'aria-pressed': String(index === used), onclick: () => {
+    chosen = index;
+    goTo('');
+  } }, labelOf(one)));
+  const focused = [...at('readable').children].indexOf(document.activeElement);
+  at('readable').replaceChildren(...buttons, buttons.length ? '' : 'none');
+  at('readable').children[focused]?.focus();
+  at('scope').hidden = !readable;
+  if (used === undefined) return range;
+  const [from, to] = overlaps[used];
+  return { key: btoa(from), range_end: to === NO_END ? 'AA==' : btoa(to) };
 }
 
 // ---- Listing and reading. ----
 
-const prefix = () => encode(at('prefix').value);
+const prefix = () => keyOf(at('prefix').value);
 
-/** The range of all keys with a prefix. */
+/** The range of the keys with a prefix, as far as the user may read them. */
 function rangeOf(start) {
-  return start.length ? { key: base64Of(start), range_end: base64Of(endOf(start)) } : { key: 'AA==', range_end: 'AA==' };
+  return narrowed(start.length ? { key: base64Of(start), range_end: base64Of(endOf(start)) } : { key: 'AA==', range_end: 'AA==' });
 }
 
 function goTo(text) {
@@ -64,7 +138,8 @@ let lists = 0;
 
 /** Lists keys from the beginning of the prefix, or goes on behind `after`. */
 export async function list(after = null, typed = at('prefix').value) {
-  const range = rangeOf(encode(typed));
+  const range = rangeOf(keyOf(typed));
+  remember({ prefix: typed });
   if (after) range.key = base64Of(new Uint8Array([...after, 0]));
   const own = ++lists;
   try {
@@ -79,13 +154,15 @@ export async function list(after = null, typed = at('prefix').value) {
     });
     if (after) at('list').append(...entries);
     else at('list').replaceChildren(...entries);
-    if (!after && !keys.length && typed) at('list').append(keyEntry(encode(typed), 0n, 'No keys. Look for a deleted key with this name'));
+    if (!after && !keys.length && typed) at('list').append(keyEntry(keyOf(typed), 0n, 'No keys. Look for a deleted key with this name'));
     if (!after) at('count').textContent = Number(answer.count ?? 0).toLocaleString('en');
     at('more').hidden = !answer.more;
     at('more').onclick = () => list(keys.at(-1), typed);
     complain(null);
   } catch (error) {
     if (own !== lists) return;
+    at('count').textContent = '';
+    at('more').hidden = true;
     at('list').replaceChildren(make('li', { className: 'quiet' }, error.message));
   }
 }
@@ -110,7 +187,7 @@ async function listDeleted() {
 }
 
 function keyEntry(key, revision, ...label) {
-  const button = make('button', { type: 'button' }, ...label);
+  const button = make('button', { type: 'button', title: nameOf(key) }, ...label);
   button.addEventListener('click', () => {
     for (const other of at('list').querySelectorAll('[aria-current]')) other.removeAttribute('aria-current');
     button.setAttribute('aria-current', 'true');
@@ -130,8 +207,8 @@ async function watch() {
   at('live').textContent = 'Stop';
   at('events').hidden = false;
   at('changes').replaceChildren();
-  at('watched').textContent = `for ${shorten(at('prefix').value) || 'all keys'}: none yet`;
-  const name = at('prefix').value || 'all keys';
+  const name = nameOf(prefix()) || (readable ? 'the selected range' : 'all keys');
+  at('watched').textContent = `for ${shorten(name)}: none yet`;
   let waiting = [];
   let seen = 0;
   // At most four times a second, however much there is.
@@ -174,7 +251,8 @@ function entryOf({ type, kv }) {
     show(key);
   });
   const value = bytesOf(kv.value);
-  const preview = value.length && mayNeedMember(key, value) ? bytes(value.length) : formsOf(value.subarray(0, 400))[0][1].replace(/\s+/g, ' ').slice(0, 200);
+  const isShown = value.length <= PREVIEW_BYTES_MAX && !(value.length && mayNeedMember(key, value));
+  const preview = isShown ? nameOf(value) : make('i', {}, `${bytes(value.length)}, not shown`);
   return make('li', {}, make('span', { className: 'quiet' }, kv.mod_revision), make('span', { className: isDelete ? 'delete' : '' }, isDelete ? 'delete' : 'put'),
     make('span', {}, name), make('span', { className: 'quiet' }, preview));
 }
@@ -199,18 +277,20 @@ at('search').addEventListener('submit', (event) => {
 
 // ---- Leases. ----
 
+const LEASES_DENIED = 'Some leases have keys that your roles do not let you read, so the member does not list any. In Keys, select a key to see its lease.';
+
 export async function lookAtLeases() {
   try {
     const leases = (await ask('lease/leases')).leases ?? [];
     const shown = await Promise.all(leases.slice(0, LEASES_MAX).map(({ ID }) => ask('lease/timetolive', { ID, keys: true })));
     at('leased').textContent = leases.length > LEASES_MAX ? `first ${LEASES_MAX} of ${count(leases.length)}` : leases.length;
     rowsIn(at('granted'), ['keys', 'ID', 'TTL', 'remaining'], shown.map(({ ID, TTL, grantedTTL, keys }) => {
-      const names = (keys ?? []).slice(0, 5).map((key) => shorten(nameOf(bytesOf(key)), 48)).join(', ');
-      const more = (keys ?? []).length > 5 ? ` and ${keys.length - 5} more` : '';
-      return [names + more || 'none', leaseId(ID), `${grantedTTL ?? 0} s`, Number(TTL ?? 0) < 0 ? 'expired' : `${TTL ?? 0} s`];
+      const names = (keys ?? []).slice(0, 5).map((key) => shorten(nameOf(bytesOf(key)), 48)).join('\n');
+      const more = (keys ?? []).length > 5 ? `and ${keys.length - 5} more` : '';
+      return [[names, names ? more : 'no keys'], leaseId(ID), `${grantedTTL ?? 0} s`, Number(TTL ?? 0) < 0 ? 'expired' : `${TTL ?? 0} s`];
     }), 'No leases.');
   } catch (error) {
     at('leased').textContent = '';
-    rowsIn(at('granted'), [], [], error.message);
+    rowsIn(at('granted'), [], [], error.code === 7 ? LEASES_DENIED : error.message);
   }
 }

@@ -44,9 +44,9 @@ export async function refreshEvents() {
   rowsIn(at('recent'), ['', 'revision', 'time'], rows, response.error ?? 'No events.');
 }
 
-/** Says since when a member has been unreachable, or returns null if that is unknown. */
-export function downSince(id) {
+/** Says since when a member has been in `state`, or returns null if that is unknown. */
+export function downSince(id, state) {
   const time = lastResponses[id];
   if (time === null) return 'no response since the serving member started';
-  return time ? `down since ${timestamp(time)} (${age(Date.now() / 1000 - time)})` : null;
+  return time ? `${state} since ${timestamp(time)} (${age(Date.now() / 1000 - time)})` : null;
 }

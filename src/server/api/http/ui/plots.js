@@ -140,7 +140,7 @@ export function plotsIn(place) {
     cursor.setAttribute('visibility', pointed === null ? 'hidden' : 'visible');
     cursor.setAttribute('x1', x);
     cursor.setAttribute('x2', x);
-    end.textContent = pointed === null ? 'now' : new Date(history.times[at] * 1000).toLocaleTimeString();
+    end.textContent = pointed === null && !history.isStale ? 'now' : new Date(history.times[at] * 1000).toLocaleTimeString();
     area.setAttribute('aria-label', `${title}: ${drawn.map(({ label }) => label.textContent).join(', ')}`);
   }
 
@@ -179,8 +179,6 @@ export function plotsIn(place) {
 
 // ---- The map. ----
 
-const TILES_MAX = 60;
-
 /** Divides a rectangle among items by `weight`, in tiles as square as possible (Bruls, Huizing, van Wijk). */
 function divide(items, width, height) {
   const all = items.reduce((sum, { weight }) => sum + weight, 0);
@@ -212,24 +210,24 @@ function divide(items, width, height) {
   return tiles;
 }
 
-/** Draws prefixes as `/debug/prefixes` has them, with `rate` in writes per second; a click on one calls `choose`. */
-export function mapIn(place, prefixes, choose) {
+/** Draws rows of the usage table, each with its `bytes`, its `rate` in writes per second, and `choose` for a click. */
+export function mapIn(place, rows) {
   place.classList.remove('empty');
-  const shown = prefixes.filter((one) => one.bytes > 0).slice(0, TILES_MAX);
+  const shown = rows.filter((one) => one.bytes > 0).toSorted((a, b) => b.bytes - a.bytes);
   const most = Math.max(1, ...shown.map(({ rate }) => rate));
   // The smallest stay large enough to be hit.
   const least = shown.reduce((sum, one) => sum + one.bytes, 0) / 250;
   const weighed = shown.map((one) => ({ ...one, weight: Math.max(one.bytes, least) }));
   const tiles = divide(weighed, place.clientWidth, place.clientHeight).map((tile) => {
     const facts = [bytes(tile.bytes), tile.rate > 0 && `${count(tile.rate)} writes/s`].filter(Boolean);
-    const name = tile.prefix || '(no prefix)';
+    const { name } = tile;
     const button = make('button', { type: 'button', title: `${shorten(name)}\n${facts.join(' · ')}`, className: 'tile', 'aria-label': `${name}: ${facts.join(', ')}` });
     // Where there is little room the last part of the name says most.
-    if (tile.wide > 50 && tile.high > 24) button.append(make('b', {}, name.length * 8 + 14 < tile.wide ? name : name.split('/').at(-1)));
+    if (tile.wide > 50 && tile.high > 24) button.append(make('b', {}, name.length * 8 + 14 < tile.wide ? name : name.replace(/^.+(?=\/.)/, '…')));
     if (tile.wide > 70 && tile.high > 50) button.append(make('span', {}, tile.wide > 170 ? facts.join(' · ') : facts[0]));
     Object.assign(button.style, { left: `${tile.left}px`, top: `${tile.top}px`, width: `${tile.wide - 3}px`, height: `${tile.high - 3}px` });
     button.style.setProperty('--heat', `${Math.round((Math.log1p(tile.rate) / Math.log1p(most)) * 55)}%`);
-    button.addEventListener('click', () => choose(tile.prefix));
+    button.addEventListener('click', () => tile.choose?.());
     return button;
   });
   const focused = [...place.children].indexOf(document.activeElement);

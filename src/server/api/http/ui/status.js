@@ -1,13 +1,15 @@
 // The first view: members, what they did in the last hour, and who asks them for it.
 
-import { again, ask, at, complain, fetched, here, isElsewhere, lookFrom, page } from './ask.js';
-import { buttonsFor, states, whenFaultsChange } from './faults.js';
+import { again, ask, at, complain, fetched, here, isElsewhere, lookFrom, NoLeader, page } from './ask.js';
+import { buttonsIn, states, whenFaultsChange } from './faults.js';
 import { downSince } from './overview.js';
 import { age, bytes, count, make, plotsIn, rowsIn, seconds, shorten } from './plots.js';
 
 const SAMPLES_MAX = 360;
 /** A member that is asked may be the one that hangs. */
 const FIRST_PATIENCE = 1500;
+/** The member waits for its peers' reports. */
+const LOAD_TIMEOUT_MS = 10000;
 const NO_LEADER = 'running, no leader';
 const FROZEN = 'frozen by a migration';
 /** An older report of a replica's lag is shown with its age. */
@@ -68,13 +70,15 @@ function isFreeze(error) {
   return id !== undefined && BigInt(id) >> 32n === 0x6b656c73n;
 }
 
-const statusErrors = () => [...new Set(known.members.flatMap(({ status }) => status?.errors ?? []))];
+/** The alarms of a member that is cut off may have been cleared since. */
+const statusErrors = () => [...new Set(known.members.filter(({ status }) => !known.leader || leaderOf(status)).flatMap(({ status }) => status?.errors ?? []))];
+
+const servingMember = () => known.members.find(({ isHere }) => isHere);
+const nameOfMember = (id) => known.members.find(({ ID }) => ID === id)?.name || BigInt(id).toString(16);
 
 /** Replaces the texts in which a freeze passes for corruption. */
 function withFreezeNamed(text) {
-  if (isFreeze(text)) return FROZEN;
-  const isCorrupt = activeAlarms().some(([alarm]) => alarm === 'CORRUPT');
-  return !isCorrupt && statusErrors().some(isFreeze) ? text.replace(/^.*CORRUPT.*$/m, FROZEN) : text;
+  return !hasAlarm('CORRUPT') && statusErrors().some(isFreeze) ? text.replace(/^.*CORRUPT.*$/m, FROZEN) : text;
 }
 
 /** The restriction that a migration has put on the cluster, or an empty text. */
@@ -93,7 +97,38 @@ function migrationState() {
 function activeAlarms() {
   const errors = statusErrors().filter((error) => !isFreeze(error));
   return errors.map((error) => /^(?:memberID:(\d+)\s+)?alarm:(\w+)/.exec(error.trim())).filter(Boolean)
-    .map(([, id = '0', alarm]) => [alarm, known.members.find(({ ID }) => ID === id)?.name ?? id]);
+    .map(([, id = '0', alarm]) => [alarm, nameOfMember(id)]);
+}
+
+const hasAlarm = (wanted) => activeAlarms().some(([alarm]) => alarm === wanted);
+
+/** True if the other members have a leader that the serving member neither follows nor reaches. */
+function isCutOff() {
+  const leader = known.members.find(({ ID }) => ID === known.leader);
+  const status = servingMember()?.status;
+  return Boolean(leader && status && leaderOf(status) !== leader.ID && !leader.isRelayed);
+}
+
+/** True if there is no leader in sight, but the members that did not respond are enough to have one. */
+function mayBeCutOff() {
+  const voters = known.members.filter(({ isLearner }) => !isLearner);
+  const silent = voters.filter(({ status, name }) => !status && (states.get(name)?.state ?? 'running') === 'running');
+  return !known.leader && silent.length * 2 > voters.length;
+}
+
+/** The text of the header, and true if it is bad news. */
+function summary() {
+  const { name } = servingMember() ?? { name: 'this member' };
+  if (mayBeCutOff()) return [`no leader in sight: ${name} may be cut off`, true];
+  if (!known.leader) return ['no leader: writes are unavailable', true];
+  const well = known.members.filter(({ trouble }) => !trouble).length;
+  const all = known.members.length;
+  const problems = [
+    ...new Set(activeAlarms().map(([alarm]) => (alarm === 'NOSPACE' ? 'store full (alarm NOSPACE)' : `alarm ${alarm}`))),
+    ...(isCutOff() ? [`${name} is cut off and the others have a quorum`] : []),
+  ];
+  const health = well === all && problems.length ? [] : [`${well} of ${all} ${all === 1 ? 'member' : 'members'} healthy`];
+  return [[...health, ...problems].join(', ') + migrationState(), well < all || problems.length > 0];
 }
 
 export async function lookAtMembers() {
@@ -107,10 +142,11 @@ export async function lookAtMembers() {
     if (isOutdated(poll)) return;
     known.leader = null;
     known.autopilot = null;
+    const reason = error instanceof NoLeader ? 'no leader in sight: no quorum, or this member is cut off' : 'no response';
     known.members = error.code === 16 ? [] : known.members.map((member) => ({ ...member, status: null, trouble: 'no response' }));
     showMembers();
     showFacts();
-    tellState(error.code === 16 ? 'not logged in' : 'no response', true);
+    tellState(error.code === 16 ? 'not logged in' : reason, true);
     if (error.code === 16) return;
     complain(error);
     // What was given may be wrong.
@@ -126,16 +162,14 @@ export async function lookAtMembers() {
   if (!known.leader) for (const member of members) member.trouble ??= NO_LEADER;
   showMembers();
   showFacts();
-  const well = known.members.filter(({ trouble }) => !trouble).length;
-  const all = known.members.length;
-  const alarms = [...new Set(activeAlarms().map(([alarm]) => `, alarm ${alarm}`))].join('');
-  tellState(known.leader ? `${well} of ${all} ${all === 1 ? 'member' : 'members'} healthy${alarms}${migrationState()}` : 'no leader: writes are unavailable', !known.leader || well < all || alarms);
+  tellState(...summary());
 }
 
 function tellState(text, isBad) {
   at('state').textContent = text;
   at('state').className = isBad ? 'bad' : 'good';
-  const shown = known.members.find(({ isHere }) => isHere);
+  at('full').hidden = !hasAlarm('NOSPACE');
+  const shown = servingMember();
   document.title = `${shown?.name || 'kelson'} – ${text}`;
   for (const place of document.querySelectorAll('.of')) place.textContent = shown && known.members.length > 1 ? `on ${shown.name}` : '';
 }
@@ -148,6 +182,7 @@ async function look(member, isHere) {
   // One that is cut off from the others still answers.
   if (fault && states.get(member.name).state !== 'running') return { ...found, trouble: fault };
   let health = await relayedHealth(member);
+  found.isRelayed = Boolean(health?.status);
   // The browser may get further: the serving member can be cut off.
   if (!health?.metrics) health = await directHealth(found).catch((error) => health ?? { status: null, problem: error.message });
   found.status = health.status;
@@ -248,16 +283,16 @@ function fetchAutopilot(url) {
   return fetched(`${url}/debug/autopilot`).then((response) => (response.ok ? response.json() : null)).catch(() => null);
 }
 
-/** The leader's view of automatic repair, else any member's. Null if the cluster does not use it. */
+/** The leader's view of automatic repair, else that of any member with a quorum. Null if the cluster does not use it. */
 function findAutopilot() {
-  return [reachableLeader(), ...known.members].map((member) => member?.autopilot).find((report) => report?.enabled) ?? null;
+  return [reachableLeader(), ...known.members].map((member) => member?.autopilot).find((report) => report?.enabled && report.has_quorum) ?? null;
 }
 
 const autopilotEntry = (ID) => known.autopilot?.members.find(({ id }) => id === BigInt(ID).toString(16));
 
 /** The number of further voters that can fail, which is negative without a quorum. */
 function failureTolerance() {
-  if (known.autopilot) return known.autopilot.has_quorum ? known.autopilot.failure_tolerance : -1;
+  if (known.autopilot && known.leader) return known.autopilot.failure_tolerance;
   const voters = known.members.filter(({ isLearner }) => !isLearner);
   const spare = voters.filter(({ trouble }) => !trouble).length - Math.floor(voters.length / 2) - 1;
   // A leader steps down without a quorum, so it proves one even if too few members are ready.
@@ -265,11 +300,11 @@ function failureTolerance() {
 }
 
 /** The client URL of the member that is shown, for commands. */
-export const advertisedUrl = () => known.members.find(({ isHere }) => isHere)?.clientURLs?.[0];
+export const advertisedUrl = () => servingMember()?.clientURLs?.[0];
 
 /** A member's uptime and free disk space, or the start of its outage. */
 function resourcesOf(member) {
-  if (!member.status) return downSince(BigInt(member.ID).toString(16)) ?? '';
+  if (!member.status) return downSince(BigInt(member.ID).toString(16), known.leader && !isCutOff() ? 'down' : 'unreachable') ?? '';
   const [started, free, capacity] = ['process_start_time_seconds', 'kelson_disk_free_bytes', 'kelson_disk_capacity_bytes'].map((name) => metricOf(member, name));
   return [started && `up ${age(Date.now() / 1000 - started)}`, capacity && `${bytes(free)} of ${bytes(capacity)} free on disk`].filter(Boolean).join(' · ');
 }
@@ -280,6 +315,10 @@ function showAutopilot() {
   at('autopilot').hidden = !known.members.some(({ status }) => status);
   at('autopilot').classList.toggle('bad', failures < 0);
   at('tolerance').textContent = failures < 0 ? 'No quorum' : `Tolerates ${failures} more ${failures === 1 ? 'failure' : 'failures'}`;
+  at('cut-off').hidden = !isCutOff() && !mayBeCutOff();
+  at('cut-off').textContent = isCutOff()
+    ? 'The member that serves this page is cut off, so its figures and findings are outdated. The others have a quorum. Check the network between their peer URLs.'
+    : 'This is the view of a minority. The members that it cannot reach may have a quorum and accept writes. Open this page on one of them before you change anything.';
   at('spares').hidden = !report;
   at('pending').hidden = !report;
   if (!report) return;
@@ -312,7 +351,7 @@ function cardOf(member) {
     role: make('span'), where: make('p', { className: 'quiet' }), facts: make('p'), reason: make('p', { className: 'reason' }),
     resources: make('p', { className: 'resources' }),
     version: make('p', { className: 'quiet version' }),
-    encryption: make('p', { className: 'quiet encryption' }), buttons: make('div', { className: 'buttons' }), offered: '',
+    encryption: make('p', { className: 'quiet encryption' }), buttons: make('div', { className: 'buttons' }),
   };
   const line = make('div', { className: 'line' }, make('span', { className: 'dot', 'aria-hidden': 'true' }), card.name, card.role);
   const id = make('p', { className: 'quiet id' }, `ID ${BigInt(member.ID).toString(16)}`);
@@ -339,8 +378,10 @@ function showMembers() {
     card.encryption.textContent = encryption;
     card.version.textContent = versionOf(member);
     card.resources.textContent = resourcesOf(member);
+    // Every member lists all alarms, which the header names once.
+    const errors = (status?.errors ?? []).filter((error) => !/\balarm:/.test(error));
     card.member = member;
-    card.place.className = `panel member ${trouble === NO_LEADER ? 'slow' : trouble ? 'bad' : lag > 1000 || status?.errors?.length || warnings.length ? 'slow' : ''} ${isHere && sorted.length > 1 ? 'shown' : ''}`;
+    card.place.className = `panel member ${trouble === NO_LEADER ? 'slow' : trouble ? 'bad' : lag > 1000 || errors.length || warnings.length ? 'slow' : ''} ${isHere && sorted.length > 1 ? 'shown' : ''}`;
     card.name.textContent = member.name || 'not started';
     card.name.disabled = !status || isHere;
     card.role.textContent = trouble && member.ID !== known.leader ? '' : roleOf(member);
@@ -348,12 +389,8 @@ function showMembers() {
     card.role.hidden = !card.role.textContent;
     card.where.textContent = (member.clientURLs ?? []).join(' ');
     card.facts.textContent = facts.join(' · ');
-    card.reason.textContent = [...(trouble ? [trouble] : status?.errors ?? []), ...warnings].map(withFreezeNamed).join('\n');
-    const buttons = buttonsFor(member.name);
-    const offered = buttons.map(({ textContent }) => textContent).join();
-    if (offered !== card.offered) card.buttons.replaceChildren(...buttons);
-    card.offered = offered;
-    card.buttons.hidden = !buttons.length;
+    card.reason.textContent = [...(trouble ? [trouble] : errors), ...warnings].map(withFreezeNamed).join('\n');
+    buttonsIn(card.buttons, member.name);
     return card.place;
   });
   const place = at('members');
@@ -377,20 +414,15 @@ function askForPlace() {
 
 const reachableLeader = () => known.members.find(({ ID, status }) => ID === known.leader && status);
 
-const ADVICE = {
-  NOSPACE: 'writes are rejected; delete keys and compact, or add quota or disk space',
-  CORRUPT: 'data is inconsistent with the other members; replace this member',
-};
-
 function showFacts() {
-  const status = known.members.find(({ isHere }) => isHere)?.status;
+  const status = servingMember()?.status;
   at('facts').hidden = !status;
   if (!status) return;
   const now = Date.now() / 1000;
   const newest = (name) => known.history?.figures[name]?.at(-1) ?? null;
   const figure = (name) => (newest(name) === null ? '–' : count(newest(name)));
   const { leader } = known;
-  const source = reachableLeader()?.metrics ? reachableLeader() : known.members.find(({ isHere }) => isHere);
+  const source = reachableLeader()?.metrics ? reachableLeader() : servingMember();
   const since = (name) => (metricOf(source, name) > 0 ? now - metricOf(source, name) : null);
   const revision = Number(status.header.revision ?? 0);
   const compacted = metricOf(source, 'etcd_debugging_mvcc_compact_revision') ?? 0;
@@ -398,7 +430,9 @@ function showFacts() {
   const [size, quota] = [Number(status.dbSizeInUse ?? 0), Number(status.dbSizeQuota ?? 0)];
   const [snapshot, kept] = [since('kelson_backup_snapshot_timestamp_seconds'), since('kelson_backup_kept_timestamp_seconds')];
   const named = activeAlarms();
-  const advice = named.map(([alarm, name]) => `${name}: ${ADVICE[alarm] ?? ''}`).join('; ');
+  const alarms = [...new Set(named.map(([alarm]) => alarm))];
+  const advice = named.length ? `raised for ${[...new Set(named.map(([, name]) => name))].sort().join(', ')}; see Findings` : '';
+  const term = Math.max(...known.members.filter((member) => leaderOf(member.status) === leader).map((member) => Number(member.status?.raftTerm ?? 0)));
   const backup = reachableLeader()?.metrics
     ? [snapshot === null ? 'none' : `${age(snapshot)} ago`, kept === null ? 'requires --backup-dir or --backup-url' : `latest recovery point ${age(kept)} ago`]
     : ['unknown', 'only the leader reports backups'];
@@ -409,8 +443,8 @@ function showFacts() {
     ['Leases', figure('leases'), 'active'],
     ['Last compaction', compaction === null ? 'none' : `${age(compaction)} ago`, `revisions retained: ${count(revision - compacted)}`],
     ['Last backup', ...backup],
-    ['Alarms', named.map(([alarm]) => alarm).join(', ') || (leader ? 'none' : 'none known'), advice || (leader ? 'no active alarms' : 'writes fail without a leader'), named.length],
-    ['Leader', leader ? known.members.find(({ ID }) => ID === leader)?.name || leader : 'none', `term ${status.raftTerm}, etcd API ${status.version}`, !leader],
+    ['Alarms', alarms.join(', ') || (leader ? 'none' : 'none known'), advice || (leader ? 'no active alarms' : 'writes fail on a member without a leader'), named.length],
+    ['Leader', leader ? nameOfMember(leader) : mayBeCutOff() ? 'none in sight' : 'none', `term ${term}, etcd API ${status.version}`, !leader],
   ];
   at('facts').replaceChildren(...facts.map(([name, value, more, isBad]) =>
     make('div', { className: isBad ? 'bad' : '' }, make('dt', {}, name), make('dd', {}, value, make('small', {}, more)))));
@@ -424,7 +458,7 @@ export async function lookAtHistory() {
   try {
     answer = await page(`/ui/history?after=${known.history?.times.at(-1) ?? 0}`);
   } catch {
-    // As above.
+    if (known.history) showPlots({ ...known.history, isStale: true });
     return;
   }
   // Another member's, by now.
@@ -448,18 +482,21 @@ function programOf(agent) {
 export async function lookAtLoad() {
   let load;
   try {
-    load = await page('/debug/load');
+    load = await page('/debug/load', { patience: LOAD_TIMEOUT_MS });
   } catch (error) {
+    at('covered').textContent = '';
     for (const place of ['clients', 'slowest']) rowsIn(at(place), [], [], error.code === 16 || error.code === 403 ? 'Log in as root to see this, because it includes key and user names.' : error.message);
     return;
   }
+  at('covered').textContent = load.missing?.length ? `without ${load.missing.join(', ')}, which did not report` : '';
+  const on = ({ member }) => known.members.length > 1 && member && `on ${member}`;
   rowsIn(at('clients'), ['', 'requests', 'in', 'out'], load.clients.map((client) => [
-    [client.user ?? programOf(client.agent), [client.user && programOf(client.agent), client.address, client.connections > 1 && `${client.connections} connections`].filter(Boolean).join(' · ')],
+    [client.user ?? programOf(client.agent), [client.user && programOf(client.agent), client.address, on(client), client.connections > 1 && `${client.connections} connections`].filter(Boolean).join(' · ')],
     `${count(client.requests_per_second)}/s`, `${bytes(client.received_bytes_per_second)}/s`, `${bytes(client.sent_bytes_per_second)}/s`,
   ]), 'No clients are connected.');
   const now = Date.now() / 1000;
   rowsIn(at('slowest'), ['', 'duration', 'response', ''], load.slowest.map((slow) => [
-    [slow.method.split('/').at(-1), [shorten(slow.request ?? '', 160), slow.client].filter(Boolean).join(' · ')],
+    [slow.method.split('/').at(-1), [shorten(slow.request ?? '', 160), slow.client, on(slow)].filter(Boolean).join(' · ')],
     slow.result === 'OK' ? seconds(slow.seconds) : `${seconds(slow.seconds)}, ${slow.result}`, slow.answer_bytes ? bytes(slow.answer_bytes) : '–', `${age(now - slow.ended_unix_seconds)} ago`,
   ]), 'No recent requests.');
 }
@@ -473,7 +510,7 @@ export async function lookAtMemory() {
       return [make('span', {}, part.part), bar, make('b', {}, bytes(part.bytes))];
     });
     at('memory').replaceChildren(...rows);
-  } catch {
-    // As above.
+  } catch (error) {
+    at('memory').replaceChildren(make('span', { className: 'quiet' }, error.message));
   }
 }

@@ -1,10 +1,12 @@
 // The status page: which view is shown, and what is asked for meanwhile.
 
-import { again, at, checkAccess, every, showUser, turn } from './ask.js';
+import { again, at, checkAccess, every, remembered, showUser, turn } from './ask.js';
+import { show } from './detail.js';
 import { lookAtFaults } from './faults.js';
-import { endWatch, list, lookAtLeases, lookAtPrefixes } from './keys.js';
+import { endWatch, list, lookAtLeases, lookAtPrefixes, showUsage } from './keys.js';
 import { refreshEvents, refreshFindings } from './overview.js';
 import { lookAtHistory, lookAtLoad, lookAtMembers, lookAtMemory } from './status.js';
+import { bytesOf } from './values.js';
 
 const VIEWS = ['status', 'keys', 'leases'];
 
@@ -17,7 +19,7 @@ function decoded(text) {
   }
 }
 
-function route() {
+function route(typed = '') {
   const [name, ...rest] = location.hash.slice(2).split('/');
   const view = VIEWS.includes(name) ? name : 'status';
   for (const one of VIEWS) at(one).hidden = one !== view;
@@ -26,7 +28,7 @@ function route() {
     else link.removeAttribute('aria-current');
   }
   if (view === 'keys') {
-    at('prefix').value = decoded(rest.join('/'));
+    at('prefix').value = decoded(rest.join('/')) || typed;
     if (sessionStorage.getItem('token')) history.replaceState(null, '', '#/keys');
     list();
   } else endWatch();
@@ -39,15 +41,19 @@ at('place').addEventListener('submit', (event) => {
   location.reload();
 });
 
-addEventListener('hashchange', route);
+addEventListener('hashchange', () => route());
 addEventListener('resize', () => {
-  if (!at('keys').hidden) lookAtPrefixes();
+  if (!at('keys').hidden) showUsage();
 });
 document.addEventListener('visibilitychange', turn);
 addEventListener('keydown', (event) => {
   if (event.key !== '/' || event.ctrlKey || event.metaKey || event.target.closest('input, select')) return;
   event.preventDefault();
-  if (at('keys').hidden) location.hash = '#/keys';
+  if (at('keys').hidden) {
+    // A hashchange event would come too late, because a hidden input takes no focus.
+    history.pushState(null, '', '#/keys');
+    route();
+  }
   at('prefix').focus();
 });
 
@@ -61,8 +67,10 @@ every(10000, 'status', refreshFindings);
 every(10000, 'status', lookAtHistory);
 every(5000, 'status', lookAtLoad);
 every(30000, 'status', lookAtMemory);
-every(10000, 'keys', lookAtPrefixes);
+every(5000, 'keys', lookAtPrefixes);
 every(10000, 'leases', lookAtLeases);
 showUser();
-route();
+const before = performance.getEntriesByType('navigation')[0]?.type === 'reload' ? remembered() : {};
+route(before.prefix);
+if (before.key && !at('keys').hidden) show(bytesOf(before.key), BigInt(before.revision));
 setInterval(turn, 500);
