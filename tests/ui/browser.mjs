@@ -8,12 +8,12 @@ import { join } from 'node:path';
 export const pause = (milliseconds) => new Promise((done) => setTimeout(done, milliseconds));
 
 /** A browser with one page. `told` hears of events; `failures` gets errors of scripts and refused resources. */
-export async function open(failures, told = () => {}) {
+export async function open(failures, told = () => {}, moreFlags = []) {
   const profile = mkdtempSync(join(tmpdir(), 'kelson-ui-'));
   const flags = ['--headless=new', '--no-sandbox', '--disable-gpu', '--hide-scrollbars', '--font-render-hinting=none', '--remote-debugging-pipe',
     '--no-first-run', '--disable-background-networking', '--disable-component-update', '--disable-sync', '--disable-quic',
     '--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost'];
-  const browser = spawn('chromium', [...flags, `--user-data-dir=${profile}`, 'about:blank'], { stdio: ['ignore', 'ignore', 'ignore', 'pipe', 'pipe'] });
+  const browser = spawn('chromium', [...flags, ...moreFlags, `--user-data-dir=${profile}`, 'about:blank'], { stdio: ['ignore', 'ignore', 'ignore', 'pipe', 'pipe'] });
   const ended = new Promise((done) => browser.once('exit', done));
   const waiting = new Map();
   let rest = '';

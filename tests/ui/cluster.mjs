@@ -14,16 +14,18 @@ async function freeUrls(count) {
   return urls;
 }
 
-/** Starts one process per name, and returns the processes and their client URLs. */
-export async function startMembers(kelson, directory, names, flags = []) {
-  const urls = await freeUrls(names.length * 2);
+/** Starts one process per name, and returns the processes and their client URLs. `advertise` maps a peer URL to the one that the others use. */
+export async function startMembers(kelson, directory, names, flags = [], advertise = (url) => url) {
+  const free = await freeUrls(names.length * 2);
   const peerScheme = flags.includes('--peer-auto-tls') ? 'https:' : 'http:';
-  const peers = urls.splice(names.length).map((url) => url.replace('http:', peerScheme));
-  const cluster = names.map((name, number) => `${name}=${peers[number]}`).join();
+  const peers = free.splice(names.length).map((url) => url.replace('http:', peerScheme));
+  const urls = free.map((url) => (flags.includes('--cert-file') ? url.replace('http:', 'https:') : url));
+  const advertised = peers.map(advertise);
+  const cluster = names.map((name, number) => `${name}=${advertised[number]}`).join();
   const members = names.map((name, number) => spawn(kelson, [
     '--enable-ui', '--name', name, '--data-dir', join(directory, name), '--initial-cluster', cluster,
     '--listen-client-urls', urls[number], '--advertise-client-urls', urls[number],
-    '--listen-peer-urls', peers[number], '--initial-advertise-peer-urls', peers[number], ...flags,
+    '--listen-peer-urls', peers[number], '--initial-advertise-peer-urls', advertised[number], ...flags,
   ], { stdio: 'ignore' }));
   return { members, urls };
 }

@@ -95,7 +95,7 @@ try {
   const body = JSON.stringify({ action: 'ACTIVATE', memberID: '1', alarm: 'NOSPACE' });
   await succeeds(`${urls[0]}/v3/maintenance/alarm`, { method: 'POST', body });
   await refresh();
-  const recovered = await until(page, ({ banner }) => /^2 of 3.*alarm NOSPACE/.test(banner));
+  const recovered = await until(page, ({ banner }) => /^2 of 3.*store full/.test(banner));
   assert.equal(recovered.roles[recovered.tiles.Leader.split('\n')[0]], 'leader');
   assert.match(recovered.tiles.Alarms, /^NOSPACE/);
   await until(page, ({ tiles }) => tiles['Last backup']?.startsWith('none'));

@@ -89,7 +89,7 @@ async function waitFor(selector, pattern = /./) {
 async function capture(view, scroll = 'scrollTo(0, 0)') {
   for (const [size, extent] of Object.entries(SCREENS)) {
     await browser.resize(extent);
-    // The prefix map is fetched and drawn again after a resize.
+    // The prefix map is drawn again after a resize.
     await pause(1000);
     await browser.evaluate(`${scroll}; document.fonts.ready.then(() => {})`);
     const width = await browser.evaluate('document.documentElement.scrollWidth');
@@ -121,7 +121,7 @@ try {
   await waitFor('#list button');
   await browser.evaluate("document.querySelectorAll('#list button')[2].click()");
   await waitFor('pre', /kind: Pod/);
-  await waitFor('#prefixes td:nth-child(4)', /^[1-9]/);
+  await waitFor('#prefixes td:nth-child(5)', /^[1-9]/);
   await capture('keys');
 
   await visit(`${urls[0]}/ui#/leases`);
