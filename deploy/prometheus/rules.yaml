@@ -66,8 +66,17 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has used {{ $value | humanizePercentage }} of its quota"
-          description: Writes are rejected once it is full. Compact, delete (/debug/prefixes lists the largest prefixes), or raise --quota-backend-bytes.
+          description: Writes that add data are rejected once it is full. kelson usage names the cause.
           runbook: docs/src/run/alerts.md#kelsonquotanearlyused
+
+      - alert: KelsonPrefixQuotaNearlyUsed
+        expr: max by (job) (kelson_quota_fullest_prefix_ratio) > 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A prefix has used {{ $value | humanizePercentage }} of its quota"
+          description: Writes that add data to it are rejected once it is full. kelson quota list names it.
+          runbook: docs/src/run/alerts.md#kelsonprefixquotanearlyused
 
       - alert: KelsonDiskNearlyFull
         expr: kelson_disk_free_bytes / kelson_disk_capacity_bytes < 0.15

@@ -51,8 +51,24 @@ tests:
           - exp_labels: {severity: critical, instance: a}
             exp_annotations:
               summary: a has used 145% of its quota
-              description: Writes are rejected once it is full. Compact, delete (/debug/prefixes lists the largest prefixes), or raise --quota-backend-bytes.
+              description: Writes that add data are rejected once it is full. kelson usage names the cause.
               runbook: docs/src/run/alerts.md#kelsonquotanearlyused
+
+  - name: a prefix fills up on all members
+    interval: 1m
+    input_series:
+      - {series: 'kelson_quota_fullest_prefix_ratio{job="etcd", instance="a"}', values: "0.5x9 1x9"}
+      - {series: 'kelson_quota_fullest_prefix_ratio{job="etcd", instance="b"}', values: "0.5x9 1x9"}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: KelsonPrefixQuotaNearlyUsed, exp_alerts: []}
+      - eval_time: 18m
+        alertname: KelsonPrefixQuotaNearlyUsed
+        exp_alerts:
+          - exp_labels: {severity: warning, job: etcd}
+            exp_annotations:
+              summary: A prefix has used 100% of its quota
+              description: Writes that add data to it are rejected once it is full. kelson quota list names it.
+              runbook: docs/src/run/alerts.md#kelsonprefixquotanearlyused
 
   - name: a disk fills up, and its member raises an alarm that every member reports
     interval: 1m

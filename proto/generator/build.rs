@@ -22,9 +22,9 @@ const CLIENT_PROTOS: [&str; 6] = [
     "etcd/election.proto",
 ];
 
-/// The peer protocol and other non-client formats.
-const OTHER_PROTOS: [&str; 5] =
-    ["kelson/peer.proto", "kelson/keys.proto", "other/kms.proto", "other/traces.proto", "other/profile.proto"];
+/// kelson's own protocols and other formats.
+const OTHER_PROTOS: [&str; 6] =
+    ["kelson/peer.proto", "kelson/quota.proto", "kelson/keys.proto", "other/kms.proto", "other/traces.proto", "other/profile.proto"];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     for directory in ["etcd", "kelson", "other"] {

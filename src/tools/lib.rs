@@ -38,8 +38,8 @@ use std::process::ExitCode;
 use args::native::{self, ROOT};
 use cmd::revisions::{diff, history, undo};
 use cmd::{
-    backup, check_config, dev, explain, grpc_proxy, inspect, migrate, recover, reference, server, tcp_proxy, top,
-    verify,
+    backup, check_config, dev, explain, grpc_proxy, inspect, migrate, quota, recover, reference, server, tcp_proxy,
+    top, usage, verify,
 };
 use connect::settings::CLIENT_ROOT;
 use process::startup::is_invoked_as;
@@ -58,6 +58,10 @@ const COMMANDS: &[Subcommand] = &[
     ("utl", "Work on snapshot files and data directories, like etcdutl", etcdutl::run),
     ("top", "Show live cluster status", |args| native::run(&[&CLIENT_ROOT, &top::TOP], args)),
     ("explain", "Diagnose cluster problems", |args| native::run(&[&CLIENT_ROOT, &explain::EXPLAIN], args)),
+    ("usage", "Show which keys take the space and the writes", |args| {
+        native::run(&[&CLIENT_ROOT, &usage::COMMAND], args)
+    }),
+    ("quota", "Limit the size of key prefixes", |args| native::run(&[&CLIENT_ROOT, &quota::GROUP], args)),
     ("history", "List the versions of a key", |args| native::run(&[&CLIENT_ROOT, &history::COMMAND], args)),
     ("diff", "Compare a prefix at two revisions", |args| native::run(&[&CLIENT_ROOT, &diff::COMMAND], args)),
     ("undo", "Write back an earlier state of a prefix", |args| native::run(&[&CLIENT_ROOT, &undo::COMMAND], args)),

@@ -77,6 +77,7 @@ pub fn every_kind() -> Vec<Command> {
         Command::Publish(member),
         Command::SetReplica(false),
         Command::PromoteReplica(1 << 40),
+        Command::SetQuota(kelson_base::proto::quota::PrefixQuota { prefix: "a/".into(), bytes: 1 << 20 }),
         Command::Downgrade(pb::DowngradeInfo { enabled: true, target_version: "3.6.0".into() }),
         Command::LeaseRevoke(pb::LeaseRevokeRequest { id: 7 }),
         Command::Put(put("c", "4", 0)),

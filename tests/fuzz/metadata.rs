@@ -59,6 +59,7 @@ pub fn meta() -> Meta {
         auth: Some(auth()),
         downgrade: Some("3.6.0".into()),
         is_replica: true,
+        prefix_quotas: vec![kelson_base::proto::quota::PrefixQuota { prefix: "a/".into(), bytes: 1 << 20 }],
     }
 }
 

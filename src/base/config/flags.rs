@@ -102,7 +102,7 @@ const MEMBER: &[Flag] = &[
         "quota-backend-bytes",
         "0",
         Kind::Custom(ConfigBuilder::set_quota),
-        "Store size in bytes above which writes are rejected. 0 means 2 GiB; a negative value disables the quota.",
+        "Store size in bytes above which growth is rejected. 0 means 2 GiB; a negative value disables the quota.",
     ),
     Flag::new("backend-bbolt-freelist-type", "map", Kind::Unused(Syntax::Text), "Type of bbolt's freelist.")
         .ignored(NO_BBOLT),

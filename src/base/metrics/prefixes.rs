@@ -1,10 +1,11 @@
 //! Usage metrics by key prefix. The set of prefixes changes with the data, so `api::probe` replaces
 //! all series on each scrape.
 
-use prometheus::{IntCounterVec, IntGaugeVec};
+use prometheus::{Gauge, IntCounter, IntCounterVec, IntGaugeVec};
 
 use super::Registrar;
 use crate::escape;
+use crate::proto::quota::QuotaStatus;
 
 const LABEL: &[&str] = &["prefix"];
 
@@ -12,8 +13,15 @@ const LABEL: &[&str] = &["prefix"];
 pub struct Prefixes {
     keys: IntGaugeVec,
     bytes: IntGaugeVec,
+    history_bytes: IntGaugeVec,
     writes: IntCounterVec,
     watchers: IntGaugeVec,
+    quota_bytes: IntGaugeVec,
+    quota_used_bytes: IntGaugeVec,
+    /// The use of the fullest prefix quota. It names no key, so every scrape has it.
+    pub fullest_ratio: Gauge,
+    /// The writes that a prefix quota has refused.
+    pub refusals: IntCounter,
 }
 
 impl Prefixes {
@@ -32,26 +40,56 @@ impl Prefixes {
                 "Size of the live keys under a prefix in bytes, excluding history.",
                 LABEL,
             ),
+            history_bytes: registrar.gauge_vec(
+                "kelson_prefix_history_bytes",
+                "Size of the history under a prefix in bytes.",
+                LABEL,
+            ),
+            quota_bytes: registrar.gauge_vec("kelson_prefix_quota_bytes", "The quota of a prefix in bytes.", LABEL),
+            quota_used_bytes: registrar.gauge_vec(
+                "kelson_prefix_quota_used_bytes",
+                "Size of the live keys and the history under a prefix that has a quota, in bytes.",
+                LABEL,
+            ),
+            fullest_ratio: registrar.register(Gauge::new(
+                "kelson_quota_fullest_prefix_ratio",
+                "The used fraction of the fullest prefix quota, or 0 if there is none.",
+            )),
+            refusals: registrar.counter(
+                "kelson_quota_prefix_refusals_total",
+                "Writes that this member refused because a prefix was full.",
+            ),
             writes: registrar.counter_vec(
                 "kelson_prefix_writes_total",
-                "Keys written or deleted under a prefix.",
+                "Keys written or deleted under a prefix, except for writes that were compacted before the next scrape.",
                 LABEL,
             ),
             watchers: registrar.gauge_vec("kelson_prefix_watchers", "Watched ranges that start under a prefix.", LABEL),
         }
     }
 
-    /// Replaces all series. The numbers are keys, bytes, writes and watchers.
-    pub fn set(&self, prefixes: impl IntoIterator<Item = (impl AsRef<[u8]>, [u64; 4])>) {
-        let gauges = [&self.keys, &self.bytes, &self.watchers];
+    /// Replaces all series. The numbers are keys, live bytes, history bytes, writes and watchers.
+    pub fn set(&self, prefixes: impl IntoIterator<Item = (impl AsRef<[u8]>, [u64; 5])>) {
+        let gauges = [&self.keys, &self.bytes, &self.history_bytes, &self.watchers];
         gauges.into_iter().for_each(|family| family.reset());
         self.writes.reset();
-        for (name, [keys, bytes, writes, watchers]) in prefixes {
+        for (name, [keys, bytes, history_bytes, writes, watchers]) in prefixes {
             let label = &[escape::name(name)];
-            for (family, number) in gauges.into_iter().zip([keys, bytes, watchers]) {
+            for (family, number) in gauges.into_iter().zip([keys, bytes, history_bytes, watchers]) {
                 family.with_label_values(label).add(i64::try_from(number).unwrap_or(i64::MAX));
             }
             self.writes.with_label_values(label).inc_by(writes);
+        }
+    }
+
+    /// Replaces the series of the quotas.
+    pub fn set_quotas(&self, quotas: &[QuotaStatus]) {
+        let gauges = [&self.quota_bytes, &self.quota_used_bytes];
+        gauges.into_iter().for_each(|family| family.reset());
+        for quota in quotas {
+            for (family, bytes) in gauges.into_iter().zip([quota.quota_bytes, quota.live_bytes + quota.history_bytes]) {
+                family.with_label_values(&[escape::name(&quota.prefix)]).set(i64::try_from(bytes).unwrap_or(i64::MAX));
+            }
         }
     }
 }
@@ -64,8 +102,8 @@ mod tests {
     #[test]
     fn removed_prefix_has_no_series() {
         let metrics = Metrics::new(&Config::for_test());
-        metrics.prefixes.set([("/a", [1, 2, 3, 4]), ("/b", [0; 4])]);
-        metrics.prefixes.set([("/a", [1, 2, 3, 4])]);
+        metrics.prefixes.set([("/a", [1, 2, 5, 3, 4]), ("/b", [0; 5])]);
+        metrics.prefixes.set([("/a", [1, 2, 5, 3, 4])]);
         let text = metrics.render();
         for line in [
             "keys{prefix=\"/a\"} 1",

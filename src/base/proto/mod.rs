@@ -63,6 +63,10 @@ pub mod v3electionpb {
 pub mod peer {
     include!("generated/kelson_peer.rs");
 }
+/// kelson's service for the quotas of key prefixes.
+pub mod quota {
+    include!("generated/kelson_quota.rs");
+}
 /// kelson's storage format for the keys that encrypt a member's files.
 pub mod keys {
     include!("generated/kelson_keys.rs");
@@ -78,6 +82,12 @@ pub mod traces {
 /// The profile format of `go tool pprof`.
 pub mod profile {
     include!("generated/perftools.profiles.rs");
+}
+
+/// Returns the first key after all keys with `prefix`, or `None` if there is none.
+pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+    let last = prefix.iter().rposition(|byte| *byte < u8::MAX)?;
+    Some([&prefix[..last], &[prefix[last] + 1]].concat())
 }
 
 /// The encoded `FileDescriptorSet` of `proto/`, for gRPC reflection.

@@ -10,8 +10,7 @@ use http_body_util::Full;
 use hyper::body::Incoming;
 use kelson_base::blocking::Pool;
 use kelson_base::escape;
-use kelson_base::metrics::code_name;
-use kelson_base::proto::etcdserverpb as pb;
+use kelson_store::state::usage::Grouping;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 use tonic::body::Body;
@@ -19,15 +18,14 @@ use tonic::body::Body;
 use super::debug_report::Reporter;
 use super::events::EventLog;
 use super::findings::Findings;
-use super::middleware::slow_log::SlowLog;
 use super::router::ResponseFuture;
 use crate::api::grpc::authn::{Authenticator, Credentials};
 use crate::api::grpc::peer::HealthSource;
+use crate::api::http::Query;
 use crate::api::middleware::conn_stats::ConnStats;
-use crate::api::router::format_remote_addr;
-use crate::api::{gateway, http, member_health, render};
+use crate::api::{client_load, gateway, http, member_health, render};
 use crate::diagnosis;
-use crate::maintenance::prefix_stats::{PrefixUsage, prefix_usage};
+use crate::maintenance::usage::{self, PrefixUsage, UsageMeter};
 
 /// Settings, disk space and recent warnings, for `kelson explain`.
 const REPORT_PATH: &str = "/debug/report";
@@ -44,11 +42,13 @@ const FINDINGS_PATH: &str = "/debug/findings";
 /// Turns posted values into YAML or a diff. Requires `--enable-ui`.
 const RENDER_PATH: &str = "/debug/render";
 
+/// The rows of a usage report without `limit`.
+const USAGE_ROWS: usize = 20;
 /// Maximum health checks in flight.
 const HEALTH_CHECKS_MAX: usize = 64;
 /// Maximum request bodies in memory.
 const RENDERS_MAX: usize = 4;
-/// Maximum requests queued for a scan of the keys or connections.
+/// Maximum requests queued for a scan of the keys.
 const QUEUED_SCANS_MAX: usize = 8;
 
 /// The admin endpoints of one member.
@@ -57,8 +57,7 @@ pub struct AdminEndpoints {
     pub authn: Arc<Authenticator>,
     /// Statistics of the client connections, if enabled.
     pub(crate) conn_stats: Option<Arc<ConnStats>>,
-    /// Records the slowest calls.
-    pub(crate) slow_log: Arc<SlowLog>,
+    usage: Arc<UsageMeter>,
     scan_pool: Pool,
     local_health: HealthSource,
     health_slots: Semaphore,
@@ -81,6 +80,8 @@ const WEAK_LISTENER: HttpError = HttpError(
 );
 const LOGIN_REQUIRED: HttpError = HttpError(StatusCode::FORBIDDEN, "this endpoint requires a user's token\n");
 const NO_MEMBER: HttpError = HttpError(StatusCode::NOT_FOUND, "expected ?id= with a member's ID in hexadecimal\n");
+const BAD_QUERY: HttpError =
+    HttpError(StatusCode::BAD_REQUEST, "expected numbers for depth and limit, and a limit of at most 1000\n");
 const BAD_VALUES: HttpError =
     HttpError(StatusCode::BAD_REQUEST, "expected a JSON object with one or two values of up to 4 MiB each\n");
 const BUSY: HttpError =
@@ -93,13 +94,13 @@ impl AdminEndpoints {
         reporter: Arc<Reporter>,
         events: Arc<EventLog>,
         conn_stats: Option<Arc<ConnStats>>,
-        slow_log: Arc<SlowLog>,
+        usage: Arc<UsageMeter>,
         local_health: HealthSource,
     ) -> Self {
         Self {
             authn,
             conn_stats,
-            slow_log,
+            usage,
             scan_pool: Pool::new(1, QUEUED_SCANS_MAX),
             local_health,
             health_slots: Semaphore::new(HEALTH_CHECKS_MAX),
@@ -113,7 +114,7 @@ impl AdminEndpoints {
     /// Returns true if `request` is for one of these endpoints.
     pub fn matches(&self, request: &Request<Incoming>) -> bool {
         let path = request.uri().path();
-        let is_known_path = [REPORT_PATH, PREFIXES_PATH, diagnosis::autopilot::PATH].contains(&path)
+        let is_known_path = [REPORT_PATH, PREFIXES_PATH, usage::PATH, diagnosis::autopilot::PATH].contains(&path)
             || [LOAD_PATH, MEMBER_PATH, EVENTS_PATH, FINDINGS_PATH, RENDER_PATH].contains(&path)
                 && self.conn_stats.is_some();
         let method = if path == RENDER_PATH { Method::POST } else { Method::GET };
@@ -138,6 +139,9 @@ impl AdminEndpoints {
                 FINDINGS_PATH => this.findings(&credentials).await,
                 RENDER_PATH => this.render(&credentials, body).await,
                 LOAD_PATH => this.client_load(&credentials).await,
+                usage::PATH => {
+                    this.usage(&credentials, &Query::parse(&parts)).await.map(|it| format!("{}\n", json!(it)))
+                }
                 _ => this.prefixes(&credentials).await,
             };
             let mut response = result
@@ -183,11 +187,8 @@ impl AdminEndpoints {
     async fn findings(&self, credentials: &Credentials) -> Result<String, HttpError> {
         self.authn.require_user(credentials).await.map_err(|_| LOGIN_REQUIRED)?;
         let _slot = self.health_slots.try_acquire().map_err(|_| BUSY)?;
-        // Unlike `require_root`, this check does not wait for a quorum to confirm a denial.
-        let caller = self.authn.identify(credentials).map_err(|_| LOGIN_REQUIRED)?;
-        let node = self.authn.node();
-        let is_root = !self.authn.is_enabled() || node.store().auth().load().check_root(caller.as_ref()).is_ok();
-        Ok(format!("{:#}\n", self.findings.to_json(node, &self.local_health, is_root).await))
+        let (is_root, usage) = (self.authn.is_root(credentials), self.usage(credentials, &Query::default()).await.ok());
+        Ok(format!("{:#}\n", self.findings.to_json(self.authn.node(), &self.local_health, is_root, usage).await))
     }
 
     /// Renders the values in the request for any user, because it reads nothing from the store.
@@ -198,55 +199,47 @@ impl AdminEndpoints {
         self.scan_pool.run(move || render::respond(&body)).await.map_err(|_| BUSY)?.ok_or(BAD_VALUES)
     }
 
-    /// Returns the busiest clients and the slowest calls.
+    /// Returns the busiest clients and the slowest calls of all members.
     async fn client_load(&self, credentials: &Credentials) -> Result<String, HttpError> {
         self.require_root(credentials).await?;
-        let conn_stats = self.conn_stats.clone().ok_or(BUSY)?;
-        let clients = self.scan_pool.run(move || conn_stats.top_clients()).await.map_err(|_| BUSY)?;
-        let clients = clients.iter().map(|client| {
-            json!({
-                "address": format_remote_addr(client.address),
-                "connections": client.connections,
-                "agent": client.user_agent.as_ref().and_then(|agent| agent.to_str().ok()),
-                "user": self.authn.display_name(&client.credentials),
-                "requests_per_second": client.requests,
-                "received_bytes_per_second": client.received_bytes,
-                "sent_bytes_per_second": client.sent_bytes,
-            })
-        });
-        let slowest = self.slow_log.slowest.as_ref().map(|slowest| slowest.list(self.slow_log.clock.now()));
-        let slowest = slowest.iter().flatten().map(|slow| {
-            json!({
-                "seconds": slow.elapsed.as_secs_f64(),
-                "ended_unix_seconds": slow.ended_unix_millis / 1000,
-                "method": slow.method,
-                "request": slow.request_summary,
-                "client": format_remote_addr(slow.remote_addr),
-                "result": code_name(slow.code),
-                "answer_bytes": slow.response_bytes,
-            })
-        });
-        Ok(format!("{{\"clients\":{},\n\"slowest\":{}}}\n", json_array(clients), json_array(slowest)))
+        let _slot = self.health_slots.try_acquire().map_err(|_| BUSY)?;
+        Ok(format!("{:#}\n", client_load::of_cluster(self.authn.node(), &self.local_health).await))
     }
 
-    /// Returns the usage of every prefix that the caller may read in full, one per line.
-    async fn prefixes(&self, credentials: &Credentials) -> Result<String, HttpError> {
-        self.authn.require_user(credentials).await.map_err(|_| USERS_ONLY)?;
-        let caller = self.authn.identify(credentials).map_err(|_| USERS_ONLY)?;
-        let node = self.authn.node().clone();
-        let usages = self.scan_pool.run(move || prefix_usage(&node)).await.map_err(|_| BUSY)?;
-        let may_read = |usage: &&PrefixUsage| {
-            let [key, range_end] = match &usage.name[..] {
-                // Keys without a slash are spread over the whole key space.
-                [] => [Bytes::from_static(b"\0"), Bytes::from_static(b"\0")],
-                name => [b'/', b'/' + 1].map(|end| [name, &[end]].concat().into()),
-            };
-            let range = pb::RangeRequest { key, range_end, ..Default::default() };
-            self.authn.node().store().authorize_with(caller.as_ref(), |guard| guard.check_range(&range)).is_ok()
+    /// Returns the usage of the keys that the caller may read. The parameters are `prefix`, `depth`
+    /// and `limit`.
+    async fn usage(&self, credentials: &Credentials, query: &Query) -> Result<usage::Report, HttpError> {
+        let readable = self.authn.readable_keys(credentials).await.map_err(|_| USERS_ONLY)?;
+        let number = |name, default| query.values(name).next().map_or(Ok(default), str::parse).map_err(|_| BAD_QUERY);
+        let grouping = match number("depth", 0)? {
+            0 => Grouping::Causes,
+            depth => Grouping::Depth(depth),
         };
-        let lines = usages.iter().filter(may_read).map(|PrefixUsage { name, keys, bytes, writes, watchers }| {
-            let prefix = String::from_utf8_lossy(name);
-            json!({ "prefix": prefix, "keys": keys, "bytes": bytes, "writes": writes, "watchers": watchers })
+        let rows_max = Some(number("limit", USAGE_ROWS)?).filter(|rows| *rows <= usage::ROWS_MAX).ok_or(BAD_QUERY)?;
+        let (meter, prefix) = (self.usage.clone(), query.bytes("prefix").to_vec());
+        self.scan_pool.run(move || meter.report(&prefix, grouping, rows_max, readable.as_ref())).await.map_err(|_| BUSY)
+    }
+
+    /// Returns the usage of every prefix of two segments that the caller may read in full, one per
+    /// line.
+    async fn prefixes(&self, credentials: &Credentials) -> Result<String, HttpError> {
+        let readable = self.authn.readable_keys(credentials).await.map_err(|_| USERS_ONLY)?;
+        let meter = self.usage.clone();
+        let usages = self.scan_pool.run(move || meter.prefixes()).await.map_err(|_| BUSY)?;
+        let may_read = |PrefixUsage { name, .. }: &&PrefixUsage| {
+            // The keys without a prefix are spread over the whole key space.
+            let slash: &[u8] = if name.is_empty() { b"" } else { b"/" };
+            usage::may_read_prefix(readable.as_ref(), &[name, slash].concat())
+        };
+        let lines = usages.iter().filter(may_read).map(|PrefixUsage { name, space, writes, watchers }| {
+            json!({
+                "prefix": String::from_utf8_lossy(name),
+                "keys": space.keys,
+                "bytes": space.live_bytes,
+                "history_bytes": space.history_bytes,
+                "writes": writes,
+                "watchers": watchers,
+            })
         });
         Ok(format!("{}\n", json_array(lines)))
     }

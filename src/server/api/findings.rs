@@ -10,11 +10,12 @@ use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
 use super::grpc::peer::HealthSource;
-use super::member_health::{Diagnostics, PEER_TIMEOUT};
+use super::member_health::{self, Diagnostics};
 use crate::diagnosis::autopilot::Report;
 use crate::diagnosis::cluster::{Cluster, MemberStatus, Sample};
-use crate::diagnosis::rules::{Finding, MemberReport, diagnose_all};
+use crate::diagnosis::rules::{Finding, MemberReport, Vantage, diagnose_all};
 use crate::diagnosis::scrape::Scrape;
+use crate::maintenance::usage;
 use crate::raft::Node;
 
 /// Requests within this time share a poll, which limits the load on the cluster.
@@ -38,8 +39,14 @@ struct Polls {
 
 impl Findings {
     /// Returns `findings`, or else `unavailable` with a reason. Only root gets the findings that
-    /// come from `/debug/report`.
-    pub(crate) async fn to_json(&self, node: &Node, local: &HealthSource, is_root: bool) -> Value {
+    /// come from `/debug/report`. `usage` is what this user may see.
+    pub(crate) async fn to_json(
+        &self,
+        node: &Node,
+        local: &HealthSource,
+        is_root: bool,
+        usage: Option<usage::Report>,
+    ) -> Value {
         let mut polls = self.0.lock().await;
         let age = polls.polled_at.map_or(Duration::MAX, |time| node.meter().since(time));
         if age >= POLL_INTERVAL_MIN {
@@ -51,7 +58,11 @@ impl Findings {
         if !is_root {
             reports.values_mut().for_each(|member| member.report = Value::Null);
         }
-        let findings = diagnose_all(polls.current.as_slice(), polls.previous.as_slice(), &reports).concat();
+        if let Some(member) = reports.values_mut().next() {
+            member.usage = usage;
+        }
+        let (current, previous) = (polls.current.as_slice(), polls.previous.as_slice());
+        let findings = diagnose_all(current, previous, &reports, Vantage::Member).concat();
         json!({ "findings": findings.iter().map(Finding::to_json).collect::<Vec<_>>(), "includes_settings": is_root })
     }
 }
@@ -77,14 +88,8 @@ async fn poll(node: &Node, local: &HealthSource) -> (Cluster, BTreeMap<String, M
 async fn fetch(node: &Node, local: &HealthSource, id: u64) -> Result<(Sample, MemberReport), String> {
     let clock = &node.meter().clock;
     let started_at = clock.now();
-    let request = HealthRequest { envelope: None, wants_diagnostics: true };
-    let health = if id == node.status().member_id {
-        local(request).await
-    } else {
-        let peer = node.peers().get(id).ok_or("no connection to its peer port")?;
-        let request = HealthRequest { envelope: peer.envelope(), ..request };
-        peer.call_control(PEER_TIMEOUT, &request).await.map_err(|error| format!("its peer port: {error}"))?
-    };
+    let request = HealthRequest { wants_diagnostics: true, ..Default::default() };
+    let health = member_health::fetch(node, local, id, request).await?;
     let diagnostics: Diagnostics = serde_json::from_str(&health.diagnostics).map_err(|error| error.to_string())?;
     let offset_millis = diagnostics.unix_millis.wrapping_sub(clock.unix_millis()).cast_signed();
     let sample = Sample {

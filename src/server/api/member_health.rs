@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::OptionFuture;
 use kelson_base::metrics::Metrics;
 use kelson_base::proto::peer::{HealthRequest, HealthResponse};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::client_load::LocalLoad;
 use super::debug_report::Reporter;
 use super::grpc::maintenance::Maintenance;
 use super::grpc::peer::HealthSource;
@@ -20,7 +22,7 @@ use crate::raft::Node;
 /// Time for a member's readiness checks.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for a peer's response. The page waits four seconds.
-pub(crate) const PEER_TIMEOUT: Duration = Duration::from_secs(3);
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Prefixes of the series that the page shows.
 const SERIES: [&str; 10] = [
     "process_start_time_seconds",
@@ -43,9 +45,12 @@ pub(crate) fn source(
     probe: Arc<dyn Probe>,
     node: Arc<Node>,
     reporter: Arc<Reporter>,
+    load: Option<Arc<LocalLoad>>,
 ) -> HealthSource {
     Arc::new(move |request: HealthRequest| {
-        if request.wants_diagnostics {
+        if request.wants_load {
+            client_load(load.clone()).boxed()
+        } else if request.wants_diagnostics {
             diagnostics(maintenance.clone(), probe.clone(), node.clone(), reporter.clone()).boxed()
         } else {
             check(maintenance.clone(), probe.clone(), node.meter().metrics.clone()).boxed()
@@ -76,13 +81,18 @@ async fn diagnostics(
     let metrics =
         scrape.ok().map(|scrape| String::from_utf8_lossy(&scrape).split_inclusive('\n').filter(is_needed).collect());
     let backup = probe.backup_status().unwrap_or_else(|reason| format!("backup failed: {reason}"));
-    let report = MemberReport { report, backup: probe.has_backups_enabled().then_some(backup) };
+    let report = MemberReport { report, backup: probe.has_backups_enabled().then_some(backup), usage: None };
     let diagnostics = Diagnostics { metrics, report, unix_millis: node.meter().clock.unix_millis() };
     HealthResponse {
         status: Some(maintenance.status()),
         diagnostics: json!(diagnostics).to_string(),
         ..Default::default()
     }
+}
+
+async fn client_load(load: Option<Arc<LocalLoad>>) -> HealthResponse {
+    let json = OptionFuture::from(load.as_deref().map(LocalLoad::to_json)).await.flatten();
+    HealthResponse { load: json.map(|json| json.to_string()).unwrap_or_default(), ..Default::default() }
 }
 
 async fn check(maintenance: Arc<Maintenance>, probe: Arc<dyn Probe>, metrics: Arc<Metrics>) -> HealthResponse {
@@ -104,21 +114,31 @@ async fn check(maintenance: Arc<Maintenance>, probe: Arc<dyn Probe>, metrics: Ar
             .unwrap_or_else(|_| Some("running, but its readiness check timed out".into()))
             .unwrap_or_default(),
         metrics: series.collect::<Vec<_>>().join("\n"),
-        diagnostics: String::new(),
+        ..Default::default()
     }
 }
 
 /// Describes the member `id`, or returns `None` if there is none. `status` and `metrics` are null
 /// if the member does not respond.
 pub(crate) async fn describe(node: &Node, local: &HealthSource, id: u64) -> Option<Value> {
+    node.members().iter().find(|member| member.id == id)?;
+    let health = fetch(node, local, id, HealthRequest::default()).await;
+    Some(health.map_or_else(|problem| json!({ "status": null, "problem": problem, "metrics": null }), to_json))
+}
+
+/// Sends `request` to the member `id`, which may be this one.
+pub(crate) async fn fetch(
+    node: &Node,
+    local: &HealthSource,
+    id: u64,
+    request: HealthRequest,
+) -> Result<HealthResponse, String> {
     if id == node.status().member_id {
-        return Some(to_json(local(HealthRequest::default()).await));
+        return Ok(local(request).await);
     }
-    let peer = node.peers().get(id)?;
-    let request = HealthRequest { envelope: peer.envelope(), wants_diagnostics: false };
-    Some(peer.call_control(PEER_TIMEOUT, &request).await.map(to_json).unwrap_or_else(
-        |error| json!({ "status": null, "problem": format!("no response on its peer port: {error}"), "metrics": null }),
-    ))
+    let peer = node.peers().get(id).ok_or("no connection to its peer port")?;
+    let request = HealthRequest { envelope: peer.envelope(), ..request };
+    peer.call_control(PEER_TIMEOUT, &request).await.map_err(|error| format!("no response on its peer port: {error}"))
 }
 
 /// Uses the JSON gateway's field names. IDs are strings, because JavaScript would round them.

@@ -3,6 +3,7 @@
 //! service, and `gateway` translates JSON to gRPC.
 
 pub(crate) mod admin_endpoints;
+mod client_load;
 mod debug_report;
 mod events;
 pub mod faults;

@@ -21,10 +21,11 @@ use tonic::body::Body;
 use super::admin_endpoints::AdminEndpoints;
 use super::router::{HttpHandler, ResponseFuture};
 use crate::api::gateway::Gateway;
+use crate::api::grpc::authn::Credentials;
 use crate::api::http::{self, CheckFuture, HashFuture, Probe, RaftStatus, key_names};
 use crate::backup;
 use crate::maintenance::disk_usage::db_file_bytes;
-use crate::maintenance::prefix_stats::prefix_usage;
+use crate::maintenance::usage::UsageMeter;
 use crate::raft::Node;
 use crate::raft::guards::hang_monitor::Hang;
 use crate::raft::metrics::Meter;
@@ -107,7 +108,12 @@ pub struct ClientHandler {
 }
 
 impl HttpHandler for ClientHandler {
-    fn call(&self, request: Request<Incoming>) -> ResponseFuture {
+    fn call(&self, mut request: Request<Incoming>) -> ResponseFuture {
+        if request.uri().path() == "/metrics"
+            && self.admin.authn.is_root(&Credentials::from_headers(request.headers(), request.extensions()))
+        {
+            request.extensions_mut().insert(key_names::FromRoot);
+        }
         let path = request.uri().path();
         if self.admin.matches(&request) {
             return self.admin.serve(request, self.endpoints.clone());
@@ -164,6 +170,10 @@ impl NodeProbe {
 impl Probe for NodeProbe {
     fn has_leader(&self) -> bool {
         self.node.status().leader.is_some()
+    }
+
+    fn is_auth_enabled(&self) -> bool {
+        self.node.store().auth().is_enabled()
     }
 
     fn is_learner(&self) -> bool {
@@ -274,7 +284,8 @@ pub(crate) async fn record_history(node: Arc<Node>) -> ! {
 }
 
 /// Registers callbacks that refresh the node's and the hub's gauges whenever metrics are read.
-pub(crate) fn register_gauges(metrics: &Metrics, node: &Arc<Node>, hub: &Arc<Hub>) {
+pub(crate) fn register_gauges(metrics: &Metrics, node: &Arc<Node>, hub: &Arc<Hub>, usage: &Arc<UsageMeter>) {
+    let usage = Arc::downgrade(usage);
     let (node, hub): (Weak<Node>, Weak<Hub>) = (Arc::downgrade(node), Arc::downgrade(hub));
     let weak_node = node.clone();
     metrics.set_refresh(move |metrics| {
@@ -284,8 +295,8 @@ pub(crate) fn register_gauges(metrics: &Metrics, node: &Arc<Node>, hub: &Arc<Hub
         }
     });
     metrics.set_refresh_prefixes(move |metrics| {
-        if let Some(node) = node.upgrade() {
-            refresh_prefix_gauges(metrics, &node);
+        if let (Some(node), Some(usage)) = (node.upgrade(), usage.upgrade()) {
+            refresh_prefix_gauges(metrics, &node, &usage);
         }
     });
 }
@@ -312,6 +323,11 @@ fn refresh_node_gauges(metrics: &Metrics, node: &Node) {
     mvcc.db_in_use_bytes.set(db_bytes);
     mvcc.db_total_bytes.set(saturating_i64(db_file_bytes(node)).max(db_bytes));
     mvcc.db_logical_bytes.set(saturating_i64(sizes.live_bytes));
+    if !store.is_unloaded() {
+        let quotas = store.prefix_quotas().into_iter();
+        let ratios = quotas.map(|quota| (quota.live_bytes + quota.history_bytes) as f64 / quota.quota_bytes as f64);
+        metrics.prefixes.fullest_ratio.set(ratios.fold(0.0, f64::max));
+    }
     // The autopilot sets this only while it runs.
     metrics.autopilot.failure_tolerance.set(crate::autopilot::status(node).failure_tolerance as i64);
     metrics.lease.count.set(saturating_i64(store.lease_count() as u64));
@@ -319,17 +335,16 @@ fn refresh_node_gauges(metrics: &Metrics, node: &Node) {
     metrics.disk.checkpoint_failures.set(node.storage().flusher.has_index_failed().into());
 }
 
-fn refresh_prefix_gauges(metrics: &Metrics, node: &Node) {
-    // Scrapes are unauthenticated, so key names are hidden when authentication is enabled.
-    let usages = if node.store().auth().load().is_enabled() || node.store().is_unloaded() {
-        Vec::new()
-    } else {
-        prefix_usage(node)
-    };
-    metrics.prefixes.set(usages.iter().take(PREFIXES_MAX).map(|usage| {
-        let counts = [usage.keys, usage.bytes, usage.writes, usage.watchers];
+fn refresh_prefix_gauges(metrics: &Metrics, node: &Node, usage: &UsageMeter) {
+    if node.store().is_unloaded() {
+        return;
+    }
+    metrics.prefixes.set(usage.prefixes().iter().take(PREFIXES_MAX).map(|usage| {
+        let counts =
+            [usage.space.keys, usage.space.live_bytes, usage.space.history_bytes, usage.writes, usage.watchers];
         (&usage.name, counts)
     }));
+    metrics.prefixes.set_quotas(&node.store().prefix_quotas());
 }
 
 fn refresh_watch_gauges(metrics: &Metrics, hub: &Hub) {

@@ -204,10 +204,10 @@ impl BackupStatus {
             return Some(last_error.clone());
         }
         let last = state.base_unix_millis.filter(|last| self.is_overdue(*last, now_unix_millis))?;
-        Some(format!("the last successful backup was at {}", timestamp::format(last)))
+        Some(format!("the last base backup was at {}", timestamp::format(last)))
     }
 
-    /// Describes the age of the last successful backup.
+    /// Describes the age of the last base backup. Later writes are in the uploaded log.
     ///
     /// # Errors
     /// Returns the [problem](BackupStatus::problem), if any. On the leader, having no backup yet is
@@ -217,9 +217,7 @@ impl BackupStatus {
             return Err(problem);
         }
         match self.state.lock().base_unix_millis {
-            Some(last) => {
-                Ok(format!("the last successful backup is {} s old", now_unix_millis.saturating_sub(last) / 1000))
-            }
+            Some(last) => Ok(format!("the last base backup is {} s old", now_unix_millis.saturating_sub(last) / 1000)),
             None if is_leader => Err("no successful backup yet, or this leader has not checked it yet".to_owned()),
             None => Ok("backups run on the leader".to_owned()),
         }
@@ -289,8 +287,8 @@ mod tests {
         status.set(Some(1_000), None);
         assert_eq!(status.problem(21_000), None);
         let old = status.problem(21_001).unwrap();
-        assert_eq!(old, "the last successful backup was at 1970-01-01T00:00:01.000Z");
-        assert_eq!(status.report(true, 21_000).as_deref(), Ok("the last successful backup is 20 s old"));
+        assert_eq!(old, "the last base backup was at 1970-01-01T00:00:01.000Z");
+        assert_eq!(status.report(true, 21_000).as_deref(), Ok("the last base backup is 20 s old"));
         assert_eq!(status.report(true, 21_001), Err(old));
         status.set(Some(1_000), Some("disk full".to_owned()));
         assert_eq!(status.problem(1_000).as_deref(), Some("disk full"));

@@ -435,6 +435,7 @@ impl SnapshotHeader {
             // A pending downgrade also belongs to the old cluster.
             downgrade: None,
             is_replica: false,
+            prefix_quotas: Vec::new(),
         };
         if file_meta.term.max(file_meta.consistent_index) > INDEX_MAX {
             let reason = format!("entry {} of term {} is out of range", file_meta.consistent_index, file_meta.term);

@@ -306,10 +306,7 @@ const NUL_KEY: Bytes = Bytes::from_static(b"\0");
 
 /// Returns the exclusive `range_end` that selects all keys with the given prefix.
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
-    match prefix.iter().rposition(|byte| *byte < u8::MAX) {
-        Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat().into(),
-        None => NUL_KEY,
-    }
+    kelson_base::proto::prefix_end(prefix).map_or(NUL_KEY, Bytes::from)
 }
 
 /// Returns the `key` and `range_end` for a prefix.

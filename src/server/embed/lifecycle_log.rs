@@ -13,7 +13,6 @@ use kelson_store::state::Store;
 use serde_json::{Value, json};
 
 use crate::raft::Identity;
-use crate::raft::quota::used_bytes;
 
 /// Logs the member's configuration, before the storage is opened.
 pub(crate) fn log_starting(config: &Config, is_initialized: bool) {
@@ -88,7 +87,7 @@ pub(crate) fn log_defrag_skipped(config: &Config, store: &Store) {
     if threshold == 0 {
         return;
     }
-    let size = used_bytes(store);
+    let size = store.fill().used_bytes;
     let fields = [
         ("current-db-size-bytes", json!(size)),
         ("current-db-size", json!(byte_size(size))),

@@ -9,12 +9,12 @@ pub(crate) mod disk_monitor;
 pub(crate) mod disk_usage;
 
 mod key_rotation;
-pub(crate) mod prefix_stats;
 mod retained_tombstones;
 pub mod retention;
 pub(crate) mod scrub;
 pub mod space_alarm;
 pub(crate) mod supervisor;
+pub mod usage;
 
 use std::sync::Arc;
 

@@ -252,7 +252,7 @@ pub(crate) fn op(command: &Command) -> Op {
         Command::Compact(_) => Op::Compaction,
         Command::LeaseGrant(_) => Op::LeaseGrant,
         Command::LeaseRevoke(_) => Op::LeaseRevoke,
-        Command::Alarm(_) | Command::SetReplica(_) | Command::PromoteReplica(_) => Op::Alarm,
+        Command::Alarm(_) | Command::SetReplica(_) | Command::PromoteReplica(_) | Command::SetQuota(_) => Op::Alarm,
         Command::Publish(_) => Op::ClusterMemberAttrSet,
         Command::Login(_) => Op::Authenticate,
         Command::Downgrade(_) => Op::DowngradeInfoSet,

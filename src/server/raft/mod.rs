@@ -22,7 +22,6 @@ pub mod metrics;
 pub mod network;
 mod options;
 pub mod peer_handler;
-pub mod quota;
 mod reads;
 mod replica;
 pub(crate) mod resync;
@@ -81,7 +80,6 @@ use membership::MembershipChanges;
 use metrics::Meter;
 use network::Network;
 use options::raft_config;
-use quota::Quota;
 use reads::Reads;
 use reads::leader_check::LeaderChecks;
 use replica::Replica;
@@ -333,7 +331,7 @@ impl Node {
             parts.on_lease,
             Meter::new(parts.metrics, clock, options.warning_apply_duration),
         );
-        let applier = Arc::new(applier.with_quota(Quota::new(options.quota_bytes)));
+        let applier = Arc::new(applier);
         #[cfg(feature = "simulation")]
         applier.set_observer(parts.observer);
         resync::records::RecordFetcher::attach(parts.snapshots.dir(), std::sync::Weak::new());
@@ -435,7 +433,6 @@ impl Node {
         self.spawn_with(|node| async move { node.membership.run_promotions().await });
         self.spawn(self.clone().run_removal_checks());
         self.spawn(self.clone().run_probes());
-        self.spawn(self.clone().run_quota());
         self.spawn_with(|node| async move { node.handshakes.run_handshakes().await });
         self.spawn_with(|node| async move { node.handshakes.run_backoff_resets().await });
         self.spawn_with(|node| async move { node.rollback_guard.run_ack_reports().await });
@@ -484,6 +481,20 @@ impl Node {
         Ok(())
     }
 
+    /// Returns `--quota-backend-bytes`, or `None` if there is no limit.
+    pub(crate) fn quota_bytes(&self) -> Option<u64> {
+        self.replica.options.quota_bytes
+    }
+
+    /// Returns true if this member, as a voter, would stop writes that the cluster now accepts: its
+    /// disk, its memory or its quota is used up.
+    pub(crate) fn would_raise_nospace(&self) -> bool {
+        let fill = self.store().fill();
+        let is_over_quota = !fill.has_quota_alarm && self.quota_bytes().is_some_and(|quota| fill.used_bytes >= quota);
+        (is_over_quota || self.replica.storage.disk_space.is_out_of_space())
+            && self.store().stored_alarms().iter().all(|alarm| alarm.alarm() != pb::AlarmType::Nospace)
+    }
+
     /// Sets the memory left before writes are rejected. Unflushed history may use a fraction of it.
     pub(crate) fn set_spare_memory(&self, bytes: u64) {
         self.replica.applier.spare_bytes.store(bytes, Ordering::Relaxed);
@@ -524,7 +535,7 @@ impl Node {
     /// metrics. The files on disk may be larger, by a different amount on each member, but their
     /// size does not count against the quota.
     pub(crate) fn db_bytes(&self) -> u64 {
-        quota::used_bytes(self.store()).max(SIZE_BYTES_MIN)
+        self.store().fill().used_bytes.max(SIZE_BYTES_MIN)
     }
 
     /// Returns the member's storage.

@@ -8,6 +8,7 @@
 mod budget;
 mod detect;
 mod mask;
+pub(crate) mod metadata;
 mod protobuf;
 mod schema;
 mod wire;

@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 
 use super::applied_state::AppliedState;
 use super::compaction_hash::CompactionHashes;
-use super::prefix_writes::PrefixWrites;
 use crate::state::Store;
 
 /// A running member's store, together with its position in the Raft log.
@@ -25,8 +24,6 @@ pub struct LiveState {
     pub applied_index: AtomicU64,
     /// Recent compactions, for their hashes.
     pub compactions: CompactionHashes,
-    /// Write statistics since the process started.
-    pub writes: PrefixWrites,
     /// The member's metrics.
     pub metrics: Arc<Metrics>,
     /// The member's time source.
@@ -40,7 +37,6 @@ impl LiveState {
             applied_index: AtomicU64::new(applied_state.log_id.map_or(0, |id| id.index)),
             applied_state: Mutex::new(applied_state),
             compactions: CompactionHashes::default(),
-            writes: PrefixWrites::after(store.revision()),
             store,
             metrics,
             clock,

@@ -12,7 +12,6 @@ pub mod gc;
 pub mod index;
 mod live_state;
 pub mod manifest;
-pub(crate) mod prefix_writes;
 pub mod raft_format;
 pub mod raft_types;
 pub mod replay;

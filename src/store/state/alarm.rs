@@ -7,6 +7,13 @@ use kelson_base::proto::etcdserverpb as pb;
 use pb::AlarmType;
 use pb::alarm_request::AlarmAction;
 
+/// The stored type of the alarm for an exhausted quota. Clients see it as NOSPACE, but it rejects
+/// no command here: the member that receives a write decides whether it may pass.
+///
+/// Every release stores an alarm of an unknown type and ignores it, so raising this one needs no new
+/// entry format, and works while a member is down.
+pub const QUOTA_ALARM: i32 = 1001;
+
 /// Active alarms, ordered by type and then by member ID.
 #[derive(Clone, Debug, Default)]
 pub struct Alarms {
@@ -38,8 +45,19 @@ impl Alarms {
         }
     }
 
-    /// Returns all active alarms.
+    /// Returns all active alarms as clients see them.
     pub fn list(&self) -> Vec<pb::AlarmMember> {
+        let as_seen = |alarm| if alarm == QUOTA_ALARM { AlarmType::Nospace.into() } else { alarm };
+        Self { raised: self.raised.iter().map(|&(alarm, member_id)| (as_seen(alarm), member_id)).collect() }.stored()
+    }
+
+    /// Returns the members that have raised [`QUOTA_ALARM`].
+    pub(crate) fn quota_owners(&self) -> impl Iterator<Item = u64> {
+        self.raised.range((QUOTA_ALARM, 0)..=(QUOTA_ALARM, u64::MAX)).map(|(_, member_id)| *member_id)
+    }
+
+    /// Returns all active alarms with their stored types.
+    pub(crate) fn stored(&self) -> Vec<pb::AlarmMember> {
         self.raised.iter().map(|&(alarm, member_id)| pb::AlarmMember { member_id, alarm }).collect()
     }
 

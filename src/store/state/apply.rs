@@ -88,6 +88,9 @@ impl Store {
             }),
             Command::SetReplica(is_replica) => self.set_replica(*is_replica),
             Command::PromoteReplica(revision) => self.promote_replica(*revision),
+            Command::SetQuota(quota) => {
+                self.write_metadata(|data| Ok(Response::QuotaSet(data.prefix_quotas.set(quota))))
+            }
             Command::Auth(change) => self.change_auth(change),
             Command::Login(login) => self.log_in(login),
             Command::WithCaller(_) => unreachable!("caller wrappers are never nested"),
@@ -139,6 +142,7 @@ impl Store {
             | Command::Auth(_)
             | Command::Login(_)
             | Command::Downgrade(_)
+            | Command::SetQuota(_)
             | Command::WithCaller(_) => 1,
         }
     }

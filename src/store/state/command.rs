@@ -17,6 +17,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kelson_base::proto::etcdserverpb as pb;
+use kelson_base::proto::quota::PrefixQuota;
 use prost::Message;
 
 use super::auth::{Caller, Change, Login};
@@ -71,6 +72,8 @@ pub enum Command {
     SetReplica(bool) = 13,
     /// Ends replica mode, and bumps the revision to this one. The payload is an `Int64Value`.
     PromoteReplica(i64) = 14,
+    /// Sets the quota of a prefix, or removes it if its size is 0.
+    SetQuota(PrefixQuota) = 15,
 }
 
 const WITH_CALLER: u8 = 11;
@@ -137,6 +140,7 @@ impl Command {
             Self::Downgrade(m) => (12, m.encoded_len()),
             Self::SetReplica(m) => (13, m.encoded_len()),
             Self::PromoteReplica(m) => (14, m.encoded_len()),
+            Self::SetQuota(m) => (15, m.encoded_len()),
             Self::WithCaller(command) => {
                 let (caller, command) = &**command;
                 (WITH_CALLER, CALLER_HEADER_BYTES + caller.name().len() + 1 + command.kind_and_len().1)
@@ -159,6 +163,7 @@ impl Command {
             Self::Downgrade(m) => m.encode_raw(out),
             Self::SetReplica(m) => m.encode_raw(out),
             Self::PromoteReplica(m) => m.encode_raw(out),
+            Self::SetQuota(m) => m.encode_raw(out),
             Self::WithCaller(command) => {
                 let (caller, command) = &**command;
                 out.put_u64_le(match caller {
@@ -189,7 +194,7 @@ impl Command {
             Self::Txn(txn) if nesting_depth(txn) > FIRST_FORMAT_DEPTH_MAX => 2,
             Self::Downgrade(info) if info.enabled => 2,
             Self::SetReplica(true) => 3,
-            Self::PromoteReplica(_) => 4,
+            Self::PromoteReplica(_) | Self::SetQuota(_) => 4,
             // A downgrade or replica mode can only be ended if all members could decode the entry
             // that started it. The same holds for the replicator's commands.
             Self::Downgrade(_)
@@ -259,6 +264,7 @@ impl Command {
             12 => Self::Downgrade(pb::DowngradeInfo::decode(payload)?),
             13 => Self::SetReplica(bool::decode(payload)?),
             14 => Self::PromoteReplica(i64::decode(payload)?),
+            15 => Self::SetQuota(PrefixQuota::decode(payload)?),
             kind => return Err(DecodeError::Kind(kind)),
         })
     }
@@ -323,6 +329,8 @@ pub enum Response {
     LoggedIn,
     /// Response to [`Command::SetReplica`] and [`Command::PromoteReplica`].
     ReplicaSet,
+    /// Response to [`Command::SetQuota`]: false if there are too many quotas for another.
+    QuotaSet(bool),
     /// Response to [`Command::Downgrade`].
     Downgraded {
         /// The previous cluster version.

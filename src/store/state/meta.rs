@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use kelson_base::config::ETCD_CLUSTER_VERSION;
+use kelson_base::proto::quota::PrefixQuota;
 use kelson_base::proto::{authpb, etcdserverpb as pb};
 use prost::Message;
 
@@ -14,6 +15,8 @@ pub const FORMAT_WITH_AUTH: u32 = 2;
 /// The format version of a replica's metadata. A build without replica mode must reject it, because
 /// it would apply commands that the other members reject.
 pub(crate) const FORMAT_OF_REPLICA: u32 = 3;
+/// The format version of metadata with prefix quotas. An earlier build would drop them.
+pub(crate) const FORMAT_WITH_QUOTAS: u32 = 4;
 
 /// The highest revision that can be restored. A million writes per second take 146,000 years to
 /// reach it, and as long again to overflow.
@@ -50,6 +53,9 @@ pub struct Meta {
     /// True in replica mode.
     #[prost(bool, tag = "9")]
     pub is_replica: bool,
+    /// The quotas of key prefixes, in key order.
+    #[prost(message, repeated, tag = "10")]
+    pub prefix_quotas: Vec<PrefixQuota>,
 }
 
 /// The persisted auth state.
@@ -101,7 +107,7 @@ pub struct LeaseMeta {
 #[derive(Debug, thiserror::Error)]
 pub enum MetaError {
     /// Written by a version with another format.
-    #[error("unsupported state metadata format {0} (this version supports {FORMAT} to {FORMAT_OF_REPLICA})")]
+    #[error("unsupported state metadata format {0} (this version supports {FORMAT} to {FORMAT_WITH_QUOTAS})")]
     Format(u32),
     /// A revision is negative or above [`REVISION_MAX`], or the compacted revision exceeds the
     /// current one.
@@ -138,6 +144,7 @@ impl Meta {
     /// Returns the oldest format version that can hold this metadata.
     pub(crate) fn oldest_format(&self) -> u32 {
         match self {
+            Self { prefix_quotas, .. } if !prefix_quotas.is_empty() => FORMAT_WITH_QUOTAS,
             Self { is_replica: true, .. } => FORMAT_OF_REPLICA,
             Self { auth: Some(_), .. } => FORMAT_WITH_AUTH,
             Self { .. } => FORMAT,
@@ -155,7 +162,7 @@ impl Meta {
     /// Fails if the bytes are malformed, the format is unsupported or the revisions are invalid.
     pub fn decode(bytes: &[u8]) -> Result<Self, MetaError> {
         let meta = <Self as Message>::decode(bytes)?;
-        if !(FORMAT..=FORMAT_OF_REPLICA).contains(&meta.format) {
+        if !(FORMAT..=FORMAT_WITH_QUOTAS).contains(&meta.format) {
             return Err(MetaError::Format(meta.format));
         }
         let Self { revision, compact_revision, .. } = meta;

@@ -18,10 +18,12 @@ pub mod store;
 mod alarm;
 mod apply;
 mod lease;
+mod prefix_quota;
 
 #[cfg(test)]
 mod tests;
 
+pub use alarm::QUOTA_ALARM;
 pub use command::{ApplyResult, Command, Effects, LeaseChange, Response};
 pub use error::Error;
 pub use lease::TTL_SECONDS_MAX;
@@ -32,16 +34,18 @@ pub(crate) use mvcc::event::Previous;
 pub use mvcc::event::{Change, ChangeKind, EventBatch, Revision, SharedBatch};
 pub use mvcc::hash::HashKv;
 pub use mvcc::history::ReadLimits;
-pub use mvcc::prefix_stats::{PrefixStats, prefix_of};
+pub use mvcc::key_index::Space;
 pub use mvcc::range::{Cursor, List};
 pub use mvcc::read_budget::{ReadBudget, WaiterToken};
 pub use mvcc::response::{Deferred, Partial, ResponseMode};
+pub use mvcc::usage;
 pub use mvcc::view::{Page, View};
 pub use mvcc::write_txn::OpCounts;
 pub use permission::Authorizer;
+pub use prefix_quota::PREFIX_QUOTAS_MAX;
 pub(crate) use store::export::{Export, Exportable};
 pub(crate) use store::flush::Unflushed;
 pub use store::hold::{Eviction, Hold};
 pub use store::memory_usage::MemoryUsage;
 pub use store::scan::Scan;
-pub use store::{CompactedAt, Store};
+pub use store::{CompactedAt, Fill, Store};

@@ -5,7 +5,7 @@ use kelson_base::proto::etcdserverpb as pb;
 use parking_lot::RwLock;
 use pb::request_op::Request;
 
-use super::auth::{Access, Auth, Caller, Error, User};
+use super::auth::{Access, Auth, Caller, Error, RangeSet, User};
 use crate::state::command::Command;
 use crate::state::lease::Leases;
 
@@ -38,6 +38,7 @@ pub fn check(auth: &Auth, caller: Option<&Caller>, command: &Command, leases: &R
         | Command::Downgrade(_)
         | Command::SetReplica(_)
         | Command::PromoteReplica(_)
+        | Command::SetQuota(_)
         | Command::WithCaller(_) => Ok(()),
     }
 }
@@ -73,6 +74,11 @@ impl<'a> Authorizer<'a> {
         Ok(Self { user: auth.resolve_caller(caller)?, leases })
     }
 
+    /// Returns the keys that the caller may read, or `None` for all.
+    pub fn readable(self) -> Option<RangeSet> {
+        self.user.filter(|user| !user.is_root()).map(|user| user.ranges(Access::Read).clone())
+    }
+
     fn check_keys(self, access: Access, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
         deny_unless(self.user.is_none_or(|user| user.is_permitted(access, key, range_end)))
     }
@@ -85,7 +91,11 @@ impl<'a> Authorizer<'a> {
         self.check_keys(Access::Read, &request.key, &request.range_end)
     }
 
-    fn check_put(self, request: &pb::PutRequest) -> Result<(), Error> {
+    /// Requires what a put needs.
+    ///
+    /// # Errors
+    /// [`Error::Denied`].
+    pub fn check_put(self, request: &pb::PutRequest) -> Result<(), Error> {
         self.check_keys(Access::Write, &request.key, &[])?;
         // Attaching a key to a lease requires permission to revoke that lease.
         self.check_lease(Access::Write, request.lease)?;
@@ -98,7 +108,10 @@ impl<'a> Authorizer<'a> {
     }
 
     /// Checks every comparison, and every operation in both branches.
-    fn check_txn(self, request: &pb::TxnRequest) -> Result<(), Error> {
+    ///
+    /// # Errors
+    /// [`Error::Denied`].
+    pub fn check_txn(self, request: &pb::TxnRequest) -> Result<(), Error> {
         request
             .compare
             .iter()

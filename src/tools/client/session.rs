@@ -10,6 +10,7 @@ use kelson_base::proto::etcdserverpb::lease_client::LeaseClient;
 use kelson_base::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kelson_base::proto::etcdserverpb::watch_client::WatchClient;
 use kelson_base::proto::etcdserverpb::{AuthenticateRequest, MemberListRequest, MemberListResponse};
+use kelson_base::proto::quota::quota_client::QuotaClient;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
@@ -84,6 +85,11 @@ impl Session {
     /// Returns a Maintenance client.
     pub(crate) fn maintenance(&self) -> MaintenanceClient<Channel> {
         MaintenanceClient::new(self.channel.clone())
+    }
+
+    /// Returns a client of kelson's Quota service.
+    pub(crate) fn quota(&self) -> QuotaClient<Channel> {
+        QuotaClient::new(self.channel.clone())
     }
 
     /// Returns an Auth client with no response size limit.

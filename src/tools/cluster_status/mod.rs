@@ -2,6 +2,7 @@
 //! The members of each cluster are discovered from a few seed endpoints.
 
 mod capacity;
+pub(crate) mod usage;
 pub(crate) mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,16 +55,7 @@ impl Poller {
     /// Creates a poller for the endpoints in the positional arguments and flags. `timeout` limits
     /// each request.
     pub(crate) async fn new(matches: &Matches, timeout: Duration) -> Result<Self, ExitError> {
-        let mut settings = Settings { is_quiet: true, ..Settings::new(matches).await? };
-        let addresses: Vec<_> = matches.args.iter().map(|word| String::from_utf8_lossy(word)).collect();
-        if !addresses.is_empty() {
-            // Positional endpoints replace the default endpoints.
-            if !matches.is_given("endpoints") {
-                settings.endpoints.clear();
-            }
-            let addresses = addresses.join(",");
-            settings.endpoints.extend(addresses.split(',').filter(|word| !word.is_empty()).map(str::to_owned));
-        }
+        let settings = Settings { is_quiet: true, ..Settings::with_addresses(matches).await? };
         let timeout = timeout.min(matches.duration("command-timeout"));
         let mut poller = Self { clock: Clock::system(), clients: BTreeMap::new(), timeout, settings };
         for endpoint in poller.settings.endpoints.clone() {

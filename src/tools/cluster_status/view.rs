@@ -1,18 +1,13 @@
 //! Renders the status of clusters as tables, for `top` and `explain`.
 
-use std::collections::BTreeMap;
-
 use kelson_base::config::go_parse::byte_size;
 use kelson_server::diagnosis::autopilot::Report;
 use kelson_server::diagnosis::cluster::{Cluster, MemberStatus, NO_LEADER_ADVICE, Sample, previous_sample};
 
 use super::capacity;
-use crate::printable::{MESSAGE_CHARS_MAX, NAME_CHARS_MAX, format_millis, printable, shorten};
+use crate::printable::{MESSAGE_CHARS_MAX, NAME_CHARS_MAX, format_millis, printable};
 use crate::table::{compact_table, table};
 use crate::terminal;
-
-/// Maximum number of key prefixes shown per cluster.
-const PREFIXES_MAX: usize = 10;
 
 const COLUMNS: [&str; 12] = [
     "member",
@@ -30,19 +25,13 @@ const COLUMNS: [&str; 12] = [
 ];
 /// Indexes into [`COLUMNS`] of the two tables, state and load, shown on a narrow terminal.
 const NARROW_TABLES: [&[usize]; 2] = [&[0, 1, 2, 3, 4, 7], &[0, 5, 6, 8, 9, 10, 11]];
-const PREFIX_COLUMNS: [&str; 5] = ["prefix", "keys", "size", "writes/s", "watchers"];
 /// The width of a typical member table with borders. Narrower terminals get compact tables.
 const BORDERED_WIDTH_MIN: usize = 120;
 
-/// Renders all clusters in `width` columns. Rates are computed against the `previous` poll.
-pub(crate) fn render_frame(current: &[Cluster], previous: &[Cluster], width: usize) -> String {
-    let section = |cluster: &Cluster| {
-        let prefixes = render_prefixes(cluster, previous, width);
-        let prefixes = if prefixes.is_empty() { prefixes } else { format!("\n{prefixes}") };
-        let pending = cluster.autopilot.as_ref().map(|report| render_pending(report, width)).unwrap_or_default();
-        format!("{}{}{pending}{prefixes}", render_cluster(cluster, previous, width), capacity::render(cluster, width))
-    };
-    current.iter().map(section).collect::<Vec<_>>().join("\n")
+/// Renders a cluster in `width` columns for `top`. Rates are computed against the `previous` poll.
+pub(crate) fn render_section(cluster: &Cluster, previous: &[Cluster], width: usize) -> String {
+    let pending = cluster.autopilot.as_ref().map(|report| render_pending(report, width)).unwrap_or_default();
+    format!("{}{}{pending}", render_cluster(cluster, previous, width), capacity::render(cluster, width))
 }
 
 /// Renders a cluster's summary line and member table in `width` columns.
@@ -157,50 +146,6 @@ fn member_row(sample: &Sample, previous: Option<&Sample>, index: u64) -> Vec<Str
     ]
 }
 
-/// Renders the top key prefixes by write rate, then by size. Returns an empty string if no member
-/// exports prefix metrics.
-fn render_prefixes(cluster: &Cluster, previous: &[Cluster], width: usize) -> String {
-    let has_prefix_metrics = |sample: &&Sample| sample.metric("kelson_prefix_keys") > 0.0;
-    let Some(sample) = cluster.samples().find(has_prefix_metrics) else { return String::new() };
-    let by_prefix = |sample: &Sample, name: &str| -> BTreeMap<String, f64> {
-        sample.metrics.iter().flat_map(|metrics| metrics.by_label(name, "prefix").collect::<Vec<_>>()).collect()
-    };
-    let [keys, bytes, writes] =
-        ["keys", "bytes", "writes_total"].map(|name| by_prefix(sample, &format!("kelson_prefix_{name}")));
-    let earlier = previous_sample(previous, sample);
-    let seconds =
-        earlier.map_or(f64::INFINITY, |earlier| (sample.taken_at - earlier.taken_at).as_secs_f64().max(0.001));
-    let writes_before = earlier.map(|earlier| by_prefix(earlier, "kelson_prefix_writes_total")).unwrap_or_default();
-    let mut watchers = BTreeMap::new();
-    for (prefix, count) in cluster.samples().flat_map(|sample| by_prefix(sample, "kelson_prefix_watchers")) {
-        *watchers.entry(prefix).or_insert(0.0) += count;
-    }
-    let value_of = |by_prefix: &BTreeMap<String, f64>, prefix: &String| by_prefix.get(prefix).copied().unwrap_or(0.0);
-    // Members export only some prefixes. A prefix missing from the previous poll has no baseline
-    // for a rate.
-    let rate = |prefix: &String| {
-        writes_before.get(prefix).map_or(0.0, |previous| (value_of(&writes, prefix) - previous).max(0.0) / seconds)
-    };
-    let mut busiest: Vec<_> = keys.keys().map(|prefix| (rate(prefix), value_of(&bytes, prefix), prefix)).collect();
-    busiest.sort_by(|a, b| b.0.total_cmp(&a.0).then(b.1.total_cmp(&a.1)));
-    let row = |(rate, bytes, prefix): &(f64, f64, &String)| {
-        let number = |value: f64| format!("{value:.0}");
-        vec![
-            if prefix.is_empty() {
-                "(others)".to_owned()
-            } else {
-                shorten(&printable(prefix, usize::MAX), NAME_CHARS_MAX)
-            },
-            number(value_of(&keys, prefix)),
-            byte_size(*bytes as u64),
-            number(*rate),
-            number(value_of(&watchers, prefix)),
-        ]
-    };
-    let rows: Vec<_> = busiest.iter().take(PREFIXES_MAX).map(row).collect();
-    bordered_table(&PREFIX_COLUMNS, &rows, width).unwrap_or_else(|| compact_table(&PREFIX_COLUMNS, &rows, width))
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -209,6 +154,10 @@ mod tests {
     use kelson_server::diagnosis::scrape::Scrape;
 
     use super::*;
+
+    fn render_frame(current: &[Cluster], previous: &[Cluster], width: usize) -> String {
+        render_section(&current[0], previous, width)
+    }
 
     /// Builds a single-member cluster with the given `/metrics` response.
     fn cluster(at: Duration, metrics: Result<&str, &str>) -> [Cluster; 1] {
@@ -222,20 +171,19 @@ mod tests {
     #[test]
     fn text_from_clients_and_servers_is_escaped_and_capped() {
         let text = format!("\x1b[2J\u{9b}\u{202e}{}", "x".repeat(5000));
-        let mut clusters = cluster(Duration::ZERO, Ok(&format!("kelson_prefix_keys{{prefix=\"{text}\"}} 1\n")));
+        let mut clusters = cluster(Duration::ZERO, Ok(""));
         let status = &mut clusters[0].members[0].sample.as_mut().unwrap().status;
         (status.version, status.errors) = (text.clone(), vec![format!("memberID:1 alarm:{text}")]);
         let member = Member { id: 7, name: text.clone(), ..Default::default() };
         clusters[0].members.push(MemberStatus { member, endpoint: String::new(), sample: Err(text) });
         let output = render_frame(&clusters, &[], usize::MAX);
-        assert_eq!(output.matches(r"\x1b[2J\u{9b}\u{202e}x").count(), 7, "{output}");
+        assert_eq!(output.matches(r"\x1b[2J\u{9b}\u{202e}x").count(), 6, "{output}");
         assert!(!output.contains('\x1b') && output.lines().all(|line| line.chars().count() < 700), "{output}");
     }
 
     #[test]
     fn narrow_terminal_shows_every_column_and_shortens_names() {
-        let metrics: [&str; 6] = [
-            &format!("kelson_prefix_keys{{prefix=\"/registry/{}/end\"}} 1234567", "é".repeat(300)),
+        let metrics: [&str; 5] = [
             "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"0.064\"} 0",
             "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"0.128\"} 1000",
             "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"+Inf\"} 1000",
@@ -253,7 +201,6 @@ mod tests {
             assert!(COLUMNS.iter().all(|title| text.contains(&title.to_uppercase())), "{text}");
             let has_line = |parts: &[&str]| text.lines().any(|line| parts.iter().all(|part| line.contains(*part)));
             assert!(has_line(&["node-17", "127.4 ms", "150%", "250 MB"]), "{text}");
-            assert!(has_line(&["/registry/", "é…é", "/end", "1234567"]), "{text}");
             assert_eq!(text.contains("│ FSYNC"), width == 200, "{text}");
         }
     }
@@ -276,14 +223,6 @@ mod tests {
     }
 
     #[test]
-    fn nan_metric_does_not_panic() {
-        let metrics_text = "kelson_prefix_keys{prefix=\"a\"} 1\nkelson_prefix_keys{prefix=\"b\"} 1\n\
-                            kelson_prefix_bytes{prefix=\"a\"} NaN\n";
-        let text = render_frame(&cluster(Duration::ZERO, Ok(metrics_text)), &[], usize::MAX);
-        assert!(text.contains(" a │") && text.contains(" b │"), "{text}");
-    }
-
-    #[test]
     fn unreachable_leader_is_named_from_follower_status() {
         let mut clusters = cluster(Duration::ZERO, Ok(""));
         clusters[0].members[0].sample.as_mut().unwrap().status.leader = 7;
@@ -302,9 +241,7 @@ mod tests {
     /// rate.
     #[test]
     fn rates_require_metric_in_both_polls() {
-        let metrics_text = "etcd_mvcc_put_total 7000000\nkelson_prefix_keys{prefix=\"a\"} 1\n\
-                            kelson_prefix_writes_total{prefix=\"a\"} 7000000\n";
-        let other = "etcd_mvcc_put_total 6999000\nkelson_prefix_keys{prefix=\"b\"} 1\n";
+        let (metrics_text, other) = ("etcd_mvcc_put_total 7000000\n", "etcd_mvcc_put_total 6999000\n");
         let current = || cluster(Duration::from_secs(2), Ok(metrics_text));
         let rows = |current: &[Cluster], previous| {
             let text = render_frame(current, &cluster(Duration::ZERO, previous), usize::MAX);
@@ -313,10 +250,8 @@ mod tests {
         };
         let after_timeout = rows(&current(), Err("it took too long"));
         assert!(after_timeout[1].contains("│ 0 B │ 0 │ - │ - │"), "{after_timeout:?}");
-        assert_eq!(after_timeout[3], "│ a │ 1 │ 0 B │ 0 │ 0 │");
         let both = rows(&current(), Ok(other));
         assert!(both[1].contains("│ 0 B │ 0 │ 500 │ - │"), "{both:?}");
-        assert_eq!(both[3], "│ a │ 1 │ 0 B │ 0 │ 0 │", "the prefix has no baseline");
         let unavailable = rows(&cluster(Duration::from_secs(2), Err("404")), Ok(metrics_text));
         assert!(
             unavailable[1].ends_with("│ 0 B │ 0 │ - │ - │ - │ - │ - │ - │ - │"),

@@ -13,12 +13,12 @@ use futures_util::future::join_all;
 use kelson_base::clock::Clock;
 use kelson_server::diagnosis::cluster::{Cluster, Sample};
 use kelson_server::diagnosis::encryption;
-use kelson_server::diagnosis::rules::{Finding, MemberReport, diagnose_all, may_have_backups};
+use kelson_server::diagnosis::rules::{Finding, MemberReport, Vantage, diagnose_all, may_have_backups};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::args::{Command, ExitError, Matches, duration, exit, print, text};
-use crate::cluster_status::{Poller, require_status, view};
+use crate::cluster_status::{Poller, require_status, usage, view};
 use crate::json::message;
 use crate::printable::{MESSAGE_CHARS_MAX, printable};
 use crate::terminal;
@@ -74,7 +74,7 @@ async fn explain(matches: Matches) -> Result<(), ExitError> {
     let reports =
         endpoints.map(|entry| async move { (entry.endpoint.clone(), fetch_report(poller, &entry.endpoint).await) });
     let reports: BTreeMap<_, _> = join_all(reports).await.into_iter().collect();
-    let findings = diagnose_all(&current, &previous, &reports);
+    let findings = diagnose_all(&current, &previous, &reports, Vantage::Client);
     let diagnoses = current.iter().zip(&findings);
     let is_json = matches.text("write-out") == "json";
     if is_json {
@@ -109,7 +109,7 @@ fn is_unreachable(clusters: &[Cluster]) -> bool {
     clusters.iter().all(|cluster| cluster.samples().next().is_none())
 }
 
-/// Fetches a member's debug report and backup status. Endpoints that the member lacks, as etcd
+/// Fetches a member's debug report, backup status and usage. Endpoints that the member lacks, as etcd
 /// does, are skipped.
 async fn fetch_report(poller: &Poller, endpoint: &str) -> MemberReport {
     let get = async |path: &str| {
@@ -124,7 +124,8 @@ async fn fetch_report(poller: &Poller, endpoint: &str) -> MemberReport {
     // Without backups configured, the probe would only add a warning to the member's log.
     let backup = if may_have_backups(&report) { get("/readyz/backup?verbose").await } else { None };
     let backup = backup.filter(|(status, _)| *status != http::StatusCode::NOT_FOUND).map(|(_, text)| text);
-    MemberReport { report, backup }
+    let usage = async { usage::fetch(poller.client(endpoint)?, "", 0, usage::OVERVIEW_ROWS).await.ok() }.await;
+    MemberReport { report, backup, usage }
 }
 
 /// Describes a cluster for `--write-out json`. IDs are hexadecimal, and unknown values are null.
@@ -226,6 +227,7 @@ fn write_bundle(
                 .map(ToString::to_string),
             "backup": member_report.and_then(|member| member.backup.as_ref()),
             "report": member_report.map(|member| &member.report),
+            "usage": member_report.map(|member| &member.usage),
         })
     });
     let bundle = json!({

@@ -4,13 +4,14 @@
 use std::io::{self, IsTerminal};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use kelson_server::diagnosis::cluster::{Cluster, Sample, previous_sample};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::args::{Command, ExitError, Matches, duration, print, switch};
-use crate::cluster_status::view::render_frame;
-use crate::cluster_status::{Poller, require_status};
+use crate::cluster_status::view::render_section;
+use crate::cluster_status::{Poller, require_status, usage};
 use crate::common::json_line;
 use crate::terminal::{self, Screen};
 
@@ -21,7 +22,7 @@ pub(crate) const TOP: Command = Command {
     short: "Shows members, load, latencies and busy keys of one or more clusters, live",
     long: "Shows a live view of one or more clusters: alarms, and each member's role, size, apply lag, puts
 and reads per second, watchers, p99 fsync and apply latency, CPU, memory, ID, uptime and quota use.
-For kelson clusters it also shows free disk space, backup age and the most written key prefixes.
+For kelson clusters it also shows free disk space, backup age and the main rows of kelson usage.
 
 One endpoint per cluster is enough, and each cluster gets its own table. Press q to quit. If the
 output is not a terminal, a single frame is printed. With --write-out json (-w json), one sample of
@@ -54,13 +55,13 @@ async fn top(matches: Matches) -> Result<(), ExitError> {
             let clusters: Vec<_> = current.iter().map(|cluster| cluster_json(cluster, &previous)).collect();
             print(json_line(&json!({ "clusters": clusters })))?;
         } else {
-            print(render_frame(&current, &previous, terminal::output_width()))?;
+            print(render_frame(&poller, &current, &previous).await)?;
         }
         return require_status(&current);
     }
     let _screen = Screen::open()?;
     let mut quit = Box::pin(terminal::quit_requested());
-    let mut output = render_frame(&previous, &[], terminal::output_width());
+    let mut output = render_frame(&poller, &previous, &[]).await;
     loop {
         print(terminal::fit(&format!("Press q to quit.\n{output}"), terminal::size()))?;
         tokio::select! {
@@ -68,9 +69,20 @@ async fn top(matches: Matches) -> Result<(), ExitError> {
             () = &mut quit => return Ok(()),
         }
         let current = poller.poll().await;
-        output = render_frame(&current, &previous, terminal::output_width());
+        output = render_frame(&poller, &current, &previous).await;
         previous = current;
     }
+}
+
+/// Renders each cluster, followed by the keys that take its space and its writes.
+async fn render_frame(poller: &Poller, current: &[Cluster], previous: &[Cluster]) -> String {
+    let width = terminal::output_width();
+    let sections = current.iter().map(async |cluster| {
+        let report = usage::fetch_overview(poller, cluster).await.filter(|report| report.total.bytes() > 0);
+        let keys = report.map(|report| format!("\n{}", usage::render(&report, true, width)));
+        render_section(cluster, previous, width) + keys.as_deref().unwrap_or_default()
+    });
+    join_all(sections).await.join("\n")
 }
 
 /// Describes a cluster for `--write-out json`. IDs are hexadecimal, and unknown values are null.

@@ -142,6 +142,17 @@ impl Settings {
         Ok(Self { format: Format::new(&matches)?, endpoints, access, matches, is_quiet: false })
     }
 
+    /// Like [`Settings::new`], for a command whose arguments are endpoints. They replace the default.
+    pub(crate) async fn with_addresses(matches: &Matches) -> Result<Self, ExitError> {
+        let mut settings = Self::new(matches).await?;
+        let addresses = Vec::from_iter(matches.args.iter().map(|word| String::from_utf8_lossy(word))).join(",");
+        if !matches.args.is_empty() && !matches.is_given("endpoints") {
+            settings.endpoints.clear();
+        }
+        settings.endpoints.extend(addresses.split(',').filter(|word| !word.is_empty()).map(str::to_owned));
+        Ok(settings)
+    }
+
     /// Creates a client for `endpoints` and logs in.
     pub(crate) async fn client(&self, endpoints: &[String]) -> Result<Client, ExitError> {
         self.client_with(endpoints, &self.access).await

@@ -32,6 +32,9 @@
 #        tests/external/kubernetes/run.sh undo [--only-etcd] [--keep DIR]
 # deletes a namespace and restores it with `kelson undo`.
 #
+#        tests/external/kubernetes/run.sh full [--megabytes N] [--keep DIR]
+# fills the store's quota with history and with Pods, under two controller managers.
+#
 # environment:
 #   KELSON     the binary (default target/release/kelson)
 #   KUBE_BIN   folder of the control plane's binaries (default ~/.cache/kelson-kube/bin, filled by build.sh)
@@ -59,7 +62,7 @@ for program in kube-apiserver kube-controller-manager kube-scheduler; do
 done
 export PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
 scenario=scenario
-if [ "${1:-}" = move ] || [ "${1:-}" = memory ] || [ "${1:-}" = reads ] || [ "${1:-}" = soak ] || [ "${1:-}" = heal ] || [ "${1:-}" = undo ] || [ "${1:-}" = switch ]; then
+if [ "${1:-}" = move ] || [ "${1:-}" = memory ] || [ "${1:-}" = reads ] || [ "${1:-}" = soak ] || [ "${1:-}" = heal ] || [ "${1:-}" = undo ] || [ "${1:-}" = switch ] || [ "${1:-}" = full ]; then
   scenario=$1
   shift
 fi

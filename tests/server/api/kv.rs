@@ -4,6 +4,7 @@ use kelson::Config;
 use kelson_base::proto::etcdserverpb as pb;
 use pb::range_request::{SortOrder, SortTarget};
 use pb::response_op::Response;
+use test_support::wait::until;
 use tonic::Code;
 
 use crate::helpers::grpc::{
@@ -415,7 +416,7 @@ async fn oversized_requests_are_rejected_with_etcd_and_grpc_go_errors() {
 }
 
 #[tokio::test]
-async fn exceeded_quota_rejects_writes_until_compacted_and_disarmed() {
+async fn exceeded_quota_rejects_growth_until_compacted() {
     let config = Config { quota_backend_bytes: Some(200_000), ..Config::for_test() };
     let member = TestServer::start_with(config).await;
     let text = "etcdserver: mvcc: database space exceeded";
@@ -435,20 +436,19 @@ async fn exceeded_quota_rejects_writes_until_compacted_and_disarmed() {
     assert_eq!(status.errors.len(), 1, "{:?}", status.errors);
     assert_eq!(error_of(member.kv().txn(unconditional_txn(vec![put_op("small", "")])).await), refused);
     let grant = pb::LeaseGrantRequest { ttl: 60, id: 0 };
-    assert_eq!(error_of(member.lease().lease_grant(grant).await), refused);
+    member.lease().lease_grant(grant).await.unwrap();
+    // An operator can disarm the alarm, and the next rejected write raises it again.
+    let raised = member.maintenance().alarm(pb::AlarmRequest::default()).await.unwrap().into_inner().alarms;
+    let action = pb::alarm_request::AlarmAction::Deactivate.into();
+    let disarm = pb::AlarmRequest { action, member_id: raised[0].member_id, alarm: pb::AlarmType::Nospace.into() };
+    assert_eq!(member.maintenance().alarm(disarm).await.unwrap().into_inner().alarms, raised);
+    member.put("small", "").await;
+    assert_eq!(error_of(member.kv().put(put("k", &value)).await), refused);
     // Reads and deletes still work, and compaction frees space without defragmentation.
     assert_eq!(member.get("k").await, Some(value.clone()));
     let deleted = member.kv().txn(unconditional_txn(vec![delete_op("k", "")])).await.unwrap().into_inner();
     let revision = deleted.header.unwrap().revision;
     member.kv().compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
-    assert_eq!(error_of(member.kv().put(put("k", "v")).await), refused, "the alarm is still raised");
-    let disarm = pb::AlarmRequest {
-        action: pb::alarm_request::AlarmAction::Deactivate.into(),
-        member_id: 0,
-        alarm: pb::AlarmType::Nospace.into(),
-    };
-    let raised = member.maintenance().alarm(pb::AlarmRequest::default()).await.unwrap().into_inner().alarms;
-    let disarm = pb::AlarmRequest { member_id: raised[0].member_id, ..disarm };
-    member.maintenance().alarm(disarm).await.unwrap();
+    until("the alarm to clear", async || member.kv().put(put("new", "")).await.is_ok()).await;
     member.put("k", &value).await;
 }

@@ -24,7 +24,7 @@ use crate::operations::process_lifecycle::{first_line, start};
 use crate::operations::status_page::http_get;
 
 /// Runs a kelson command and returns its combined output and exit code.
-fn run_kelson(command: &str, endpoints: &str, args: &[&str]) -> (String, Option<i32>) {
+pub(super) fn run_kelson(command: &str, endpoints: &str, args: &[&str]) -> (String, Option<i32>) {
     let output = Command::new(KELSON).args([command, "--endpoints", endpoints]).args(args).output().unwrap();
     let [text, error] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
     assert!(!error.contains("panicked"), "{error}");
@@ -326,7 +326,7 @@ async fn explain_reports_problems_with_remedies() {
         "c is not responding",
         "one more member failure will stop all writes",
         "alarm NOSPACE on ",
-        "of the 100 kB quota is used. Writes are rejected once",
+        "of the 100 kB quota is used. Writes that add data are rejected once",
         "backups are not configured",
         "Recent warnings from a:",
     ] {

@@ -6,3 +6,4 @@ mod explain;
 mod grpc_proxy;
 mod kubernetes_decoder;
 mod legacy_tools;
+mod usage;

@@ -604,7 +604,7 @@ async fn learner_promotions_are_counted_on_the_leader() {
 }
 
 #[tokio::test]
-async fn prefix_metrics_are_exported_unless_auth_is_enabled() {
+async fn prefix_metrics_need_root_once_auth_is_enabled() {
     let member = TestServer::start().await;
     for key in ["/registry/pods/a/1", "/registry/pods/a/1", "/registry/pods/b/2", "/registry/leases/c"] {
         member.put(key, "value").await;
@@ -631,4 +631,8 @@ async fn prefix_metrics_are_exported_unless_auth_is_enabled() {
     users.user_grant_role(pb::AuthUserGrantRoleRequest { user: root(), role: root() }).await.unwrap();
     users.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
     assert!(!Scrape::of(&member).await.has("kelson_prefix_keys"));
+    let token = users.authenticate(pb::AuthenticateRequest { name: root(), password: root() }).await.unwrap();
+    let (_, text) =
+        super::status_page::http_get_with_token(&member.endpoint, "/metrics", &token.into_inner().token).await;
+    assert!(text.contains("kelson_prefix_history_bytes{prefix=\"/registry/pods\"}"), "{text}");
 }

@@ -484,8 +484,10 @@ async fn quota_is_also_enforced_at_apply() {
     start_all(&mut members).await;
     let client = Client::new(&[&members[0]]);
     client.kv(0).put(put("large", &"v".repeat(200_000))).await.unwrap();
-    let refused =
-        async || client.kv(0).put(put("k", "v")).await.is_err_and(|status| status.message().contains("space exceeded"));
+    let refused = async || {
+        let result = client.kv(0).put(put("k", &"v".repeat(5000))).await;
+        result.is_err_and(|status| status.message().contains("space exceeded"))
+    };
     until("the alarm", refused).await;
     let printed = parse_log(&members[1].log());
     assert_eq!(find_entry(&printed, "message exceeded backend quota; raising alarm")["quota-size-bytes"], 100_000);

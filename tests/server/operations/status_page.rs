@@ -15,7 +15,7 @@ pub async fn http_get(endpoint: &str, path: &str) -> (String, String) {
 }
 
 /// Like [`http_get`], with an auth token unless `token` is empty.
-async fn http_get_with_token(endpoint: &str, path: &str, token: &str) -> (String, String) {
+pub async fn http_get_with_token(endpoint: &str, path: &str, token: &str) -> (String, String) {
     send(endpoint, &format!("GET {path}"), token, "").await
 }
 

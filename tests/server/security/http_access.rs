@@ -160,7 +160,9 @@ async fn key_names_need_the_client_certificate_on_every_route() {
     KvClient::new(route.channel(&server.client_endpoint())).put(put("/customers/acme/plan", "")).await.unwrap();
     assert!(route.http(&format!("{secure}/metrics"), &[], "").await.1.contains("acme"));
     for listener in [metrics, http] {
-        for path in ["metrics", "debug/prefixes", "debug/load", "debug/report", "debug/memory", "ui/history"] {
+        for path in
+            ["metrics", "debug/prefixes", "debug/usage", "debug/load", "debug/report", "debug/memory", "ui/history"]
+        {
             let (_, body) = Route::default().http(&format!("{listener}/{path}"), &[], "").await;
             assert!(!body.contains("acme"), "{path}");
             assert_eq!(body.contains("etcd_server_has_leader 1"), path == "metrics");

@@ -263,6 +263,12 @@ SUITES = (
         quick=kubernetes("move --quick --pods 10"),
     ),
     Suite(
+        "kubernetes-full", "compatibility",
+        "The control plane stays up on a full store, deletes objects, and resumes by itself.",
+        formats.CHECKS, CONTROL_PLANE,
+        full=kubernetes("full"),
+    ),
+    Suite(
         "kubernetes-switch", "compatibility",
         "API servers switch from etcd and back without a failed call, a lost event or a relist.",
         formats.CHECKS, (*CONTROL_PLANE, tools.ETCD),

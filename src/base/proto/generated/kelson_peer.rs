@@ -543,6 +543,8 @@ pub struct HealthRequest {
     pub envelope: ::core::option::Option<Envelope>,
     #[prost(bool, tag = "2")]
     pub wants_diagnostics: bool,
+    #[prost(bool, tag = "3")]
+    pub wants_load: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HealthResponse {
@@ -554,6 +556,8 @@ pub struct HealthResponse {
     pub metrics: ::prost::alloc::string::String,
     #[prost(string, tag = "4")]
     pub diagnostics: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub load: ::prost::alloc::string::String,
 }
 /// Generated client implementations.
 pub mod peer_client {

@@ -63,6 +63,9 @@ pub enum Error {
     /// A response's revision was compacted while it was sent, and the member needed what it pinned.
     #[error("response aborted because the client read too slowly")]
     ResponseEvicted,
+    /// A put would exceed the quota of a prefix. Holds the prefix and the quota, as text.
+    #[error("mvcc: database space exceeded: the prefix {0} has reached its quota of {1}")]
+    PrefixFull(String, String),
     /// A snapshot could not be created or sent. Holds the cause.
     #[error("snapshot: {0}")]
     Snapshot(String),
@@ -82,6 +85,7 @@ impl Error {
             Self::InvalidToken => Code::Unauthenticated,
             Self::UnknownAlarmAction | Self::DowngradeFormat | Self::DowngradeTarget => Code::InvalidArgument,
             Self::ResponseEvicted => Code::Aborted,
+            Self::PrefixFull(..) => Code::ResourceExhausted,
             Self::Snapshot(_) => Code::Internal,
         }
     }
@@ -108,6 +112,7 @@ impl Error {
             | Self::Learner
             | Self::InvalidToken
             | Self::ResponseEvicted
+            | Self::PrefixFull(..)
             | Self::Snapshot(_) => Cow::Owned(format!("{PREFIX}{self}")),
         }
     }

@@ -73,14 +73,14 @@ impl Lease {
     /// proposing, so that all members apply the same values.
     ///
     /// # Errors
-    /// Fails if the TTL is too large, the ID is in use, the quota is exceeded or the proposal is
+    /// Fails if the TTL is too large, the ID is in use, the disk is full or the proposal is
     /// not committed in time.
     pub async fn grant(
         &self,
         credentials: &Credentials,
         mut request: pb::LeaseGrantRequest,
     ) -> Result<pb::LeaseGrantResponse, Error> {
-        let _permit = self.quota.admit(quota::lease_cost()).await?;
+        let _permit = self.quota.admit(quota::LEASE_COST).await?;
         self.access.require_user(credentials).await?;
         validate::lease_ttl(request.ttl).map_err(|error| self.alarm_error().map_or(error.into(), Error::from))?;
         request.ttl = self.lessor.effective_ttl(request.ttl);

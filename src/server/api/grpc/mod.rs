@@ -23,6 +23,7 @@ pub mod limits;
 pub mod lock;
 pub mod maintenance;
 pub mod peer;
+pub(crate) mod prefix_quotas;
 mod service_impl;
 pub mod validate;
 pub mod watch;

@@ -9,6 +9,10 @@ use super::origin_check::allowlist;
 #[derive(Clone, Copy, Debug)]
 pub struct Visible;
 
+/// Request extension: the client has the root role.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FromRoot;
+
 /// Checks that a listener demands at least as much as one that serves keys.
 pub fn are_visible_at(listener: &Url, config: &Config) -> bool {
     // Metrics listeners do not enforce `--host-whitelist`.

@@ -17,6 +17,7 @@ mod pprof;
 mod response;
 mod ui;
 
+pub(crate) use response::Query;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -54,7 +55,10 @@ pub trait Probe: Send + Sync {
     fn is_downgrading(&self) -> bool;
     /// Returns problems that do not stop the member from serving.
     fn warnings(&self) -> Vec<String>;
-    /// Returns the age of the last successful backup, or the reason why backups are failing.
+    /// Returns true if clients must log in.
+    fn is_auth_enabled(&self) -> bool;
+
+    /// Returns the age of the last base backup, or the reason why backups are failing.
     fn backup_status(&self) -> Result<String, String>;
     /// Returns true if backups are configured.
     fn has_backups_enabled(&self) -> bool {
@@ -213,7 +217,8 @@ impl HttpEndpoints {
 
     async fn scrape(&self, request: &http::request::Parts) -> response::HttpResponse {
         let is_compressed = response::accepts_gzip(request);
-        let has_key_names = request.extensions.get::<key_names::Visible>().is_some();
+        let has_key_names = request.extensions.get::<key_names::Visible>().is_some()
+            && (request.extensions.get::<key_names::FromRoot>().is_some() || !self.probe.is_auth_enabled());
         let scrapes = &self.metrics.scrapes;
         let in_flight = InFlight::begin(&scrapes.in_flight);
         let body = if is_compressed {

@@ -93,7 +93,8 @@ fn with_type(body: impl Into<Bytes>, content_type: &'static str) -> HttpResponse
 }
 
 /// A decoded query string.
-pub(crate) struct Query(Vec<(String, String)>);
+#[derive(Default)]
+pub(crate) struct Query(Vec<(Vec<u8>, Vec<u8>)>);
 
 impl Query {
     /// Parses the query string of `request`.
@@ -113,28 +114,18 @@ impl Query {
 
     /// Returns all values of a parameter.
     pub(crate) fn values<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
-        self.0.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
+        self.0.iter().filter(move |(key, _)| key == name.as_bytes()).filter_map(|(_, value)| str::from_utf8(value).ok())
+    }
+
+    /// Returns the first value of a parameter, or an empty one.
+    pub(crate) fn bytes(&self, name: &str) -> &[u8] {
+        self.0.iter().find(|(key, _)| key == name.as_bytes()).map_or(&[], |(_, value)| value)
     }
 }
 
 /// Decodes `+` and `%xx`. Malformed escapes are left unchanged.
-fn decode(text: &str) -> String {
-    let bytes = text.as_bytes();
-    let mut decoded = Vec::with_capacity(bytes.len());
-    let mut index = 0;
-    while index < bytes.len() {
-        let hex = || text.get(index + 1..index + 3).and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        match (bytes[index], hex()) {
-            (b'%', Some(byte)) => {
-                decoded.push(byte);
-                index += 2;
-            }
-            (b'+', _) => decoded.push(b' '),
-            (byte, _) => decoded.push(byte),
-        }
-        index += 1;
-    }
-    String::from_utf8_lossy(&decoded).into_owned()
+fn decode(text: &str) -> Vec<u8> {
+    percent_encoding::percent_decode_str(&text.replace('+', " ")).collect()
 }
 
 #[cfg(test)]

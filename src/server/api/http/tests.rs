@@ -24,6 +24,10 @@ struct FakeMember {
 }
 
 impl Probe for FakeMember {
+    fn is_auth_enabled(&self) -> bool {
+        false
+    }
+
     fn cluster_version(&self) -> String {
         if self.is_downgrading { "3.6.0" } else { "3.7.0" }.to_owned()
     }

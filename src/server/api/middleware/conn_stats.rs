@@ -1,8 +1,8 @@
 //! Per-connection request and byte counters, which show the busiest clients on the status page.
 //! Collected only with `--enable-ui`.
 //!
-//! Each connection writes only its own counters. A reader computes rates from the change since the
-//! previous sample.
+//! Each connection writes only its own counters. Rates cover the current period and the one before
+//! it, and include the connections that have closed since.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
@@ -18,13 +18,18 @@ use parking_lot::Mutex;
 use crate::api::grpc::authn::Credentials;
 
 /// Maximum number of clients reported.
-const CLIENTS_MAX: usize = 10;
-/// A sample is reused for this long.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const CLIENTS_MAX: usize = 10;
+const PERIOD: Duration = Duration::from_secs(3);
+/// The most clients whose closed connections are kept apart in one period. Beyond that they are kept
+/// by address, and beyond twice as many they are dropped.
+const CLOSED_CLIENTS_MAX: usize = 1024;
 /// For ranking, this many bytes count as one request.
 const BYTES_PER_REQUEST: f64 = 4096.0;
 
-/// Statistics of a member's open client connections.
+/// Requests, bytes received and bytes sent.
+type Counts = [u64; 3];
+
+/// Statistics of a member's client connections.
 pub struct ConnStats {
     clock: Clock,
     // Locked when a connection opens or closes, and while sampling.
@@ -34,15 +39,17 @@ pub struct ConnStats {
 #[derive(Default)]
 struct Registry {
     last_id: u64,
-    connections: BTreeMap<u64, TrackedConnection>,
-    /// The time and result of the last sample.
-    last_sample: Option<(Duration, Arc<[ClientRates]>)>,
+    /// Each open connection, with its counts at the start of each period.
+    connections: BTreeMap<u64, (Arc<ConnCounters>, [Counts; 2])>,
+    /// The previous period and the current one.
+    periods: [Period; 2],
 }
 
-struct TrackedConnection {
-    counts: Arc<ConnCounters>,
-    /// The time and counter values of the previous sample.
-    baseline: (Duration, [u64; 3]),
+#[derive(Default)]
+struct Period {
+    started_at: Duration,
+    /// What the connections that are now closed did in this period, with the port of the last one.
+    closed: HashMap<(Option<IpAddr>, ClientKey), (Option<SocketAddr>, Counts)>,
 }
 
 /// The counters of one connection. Only the connection's task writes them.
@@ -78,14 +85,10 @@ pub(crate) struct ClientRates {
     pub connections: usize,
     /// The `User-Agent` header, such as `grpc-go/1.71.0`.
     pub(crate) user_agent: Option<HeaderValue>,
-    /// The credentials, used to look up the user name.
-    pub credentials: Credentials,
-    /// Requests started per second.
-    pub requests: f64,
-    /// Bytes received from the client per second.
-    pub(crate) received_bytes: f64,
-    /// Bytes sent to the client per second.
-    pub(crate) sent_bytes: f64,
+    /// The user's name, if the client has one.
+    pub user: Option<Arc<str>>,
+    /// Requests, bytes received and bytes sent, per second.
+    pub rates: [f64; 3],
     /// The weight of the connection at `address`.
     busiest_weight: f64,
 }
@@ -93,7 +96,8 @@ pub(crate) struct ClientRates {
 impl ConnStats {
     /// Creates empty statistics.
     pub fn new(clock: Clock) -> Self {
-        Self { clock, registry: Mutex::default() }
+        let periods = [(); 2].map(|()| Period { started_at: clock.now(), ..Period::default() });
+        Self { clock, registry: Mutex::new(Registry { periods, ..Registry::default() }) }
     }
 
     /// Starts tracking a new connection.
@@ -108,71 +112,85 @@ impl ConnStats {
         let mut registry = self.registry.lock();
         registry.last_id += 1;
         let id = registry.last_id;
-        registry
-            .connections
-            .insert(id, TrackedConnection { counts: counts.clone(), baseline: (self.clock.now(), [0; 3]) });
+        registry.connections.insert(id, (counts.clone(), Default::default()));
         Registration { stats: self.clone(), id, counts }
     }
 
-    /// Returns the busiest clients since the previous sample. Takes time linear in the number of
-    /// connections.
-    pub(crate) fn top_clients(&self) -> Arc<[ClientRates]> {
-        let now = self.clock.now();
-        let mut registry = self.registry.lock();
-        if let Some((sampled_at, clients)) = &registry.last_sample
-            && now.saturating_sub(*sampled_at) < SAMPLE_INTERVAL
-        {
-            return clients.clone();
+    /// Starts a new period at regular intervals.
+    pub(crate) async fn run(&self) -> ! {
+        loop {
+            tokio::time::sleep(self.clock.until_next(PERIOD)).await;
+            self.start_period();
         }
-        let mut clients = HashMap::<(Option<IpAddr>, ClientKey), ClientRates>::new();
-        for connection in registry.connections.values_mut() {
-            let (address, client_key) = (connection.counts.address, connection.counts.client_key.lock().clone());
-            let [requests, received_bytes, sent_bytes] = connection.sample_rates(now);
-            let client = clients.entry((address.map(|address| address.ip()), client_key)).or_default();
-            client.connections += 1;
-            client.requests += requests;
-            client.received_bytes += received_bytes;
-            client.sent_bytes += sent_bytes;
-            let weight = weight(requests, received_bytes + sent_bytes);
-            if client.connections == 1 || weight > client.busiest_weight {
-                (client.address, client.busiest_weight) = (address, weight);
+    }
+
+    fn start_period(&self) {
+        let mut registry = self.registry.lock();
+        registry.periods.swap(0, 1);
+        registry.periods[1] = Period { started_at: self.clock.now(), ..Period::default() };
+        for (counters, starts) in registry.connections.values_mut() {
+            *starts = [starts[1], counters.load()];
+        }
+    }
+
+    /// Returns the busiest clients. `user_of` names the user of a connection. Takes time linear in
+    /// the number of connections.
+    pub(crate) fn top_clients(&self, user_of: impl Fn(&Credentials) -> Option<Arc<str>>) -> Vec<ClientRates> {
+        let registry = self.registry.lock();
+        let seconds = self.clock.now().saturating_sub(registry.periods[0].started_at).as_secs_f64().max(1.0);
+        let open = registry.connections.values().map(|(counters, [start, _])| {
+            (counters.address, counters.client_key.lock().clone(), since(counters.load(), *start), 1)
+        });
+        let closed = registry.periods.iter().flat_map(|period| &period.closed);
+        let closed = closed.map(|((_, client_key), (address, counts))| (*address, client_key.clone(), *counts, 0));
+        let connections: Vec<_> = open.chain(closed).collect();
+        drop(registry);
+        let mut clients = HashMap::<_, ClientRates>::new();
+        for (address, ClientKey { user_agent, credentials }, counts, open_count) in connections {
+            let key = (address.map(|address| address.ip()), user_agent, user_of(&credentials));
+            let client = clients.entry(key).or_insert_with_key(|(_, user_agent, user)| ClientRates {
+                address,
+                user_agent: user_agent.clone(),
+                user: user.clone(),
+                ..ClientRates::default()
+            });
+            let rates = counts.map(|count| count as f64 / seconds);
+            client.connections += open_count;
+            client.rates = std::array::from_fn(|index| client.rates[index] + rates[index]);
+            if weight(rates) > client.busiest_weight {
+                (client.address, client.busiest_weight) = (address, weight(rates));
             }
         }
-        let mut clients: Vec<ClientRates> = clients
-            .into_iter()
-            .map(|((_, client_key), client)| ClientRates {
-                user_agent: client_key.user_agent,
-                credentials: client_key.credentials,
-                ..client
-            })
-            .collect();
+        let mut clients = Vec::from_iter(clients.into_values());
         // Break ties, such as between idle clients, by connection count.
-        clients.sort_by(|a, b| b.weight().total_cmp(&a.weight()).then(b.connections.cmp(&a.connections)));
+        clients.sort_by(|a, b| weight(b.rates).total_cmp(&weight(a.rates)).then(b.connections.cmp(&a.connections)));
         clients.truncate(CLIENTS_MAX);
-        let clients: Arc<[ClientRates]> = clients.into();
-        registry.last_sample = Some((now, clients.clone()));
         clients
     }
 }
 
-fn weight(requests: f64, bytes: f64) -> f64 {
-    requests + bytes / BYTES_PER_REQUEST
+/// Returns the rank of a client with these [rates](ClientRates::rates).
+pub(crate) fn weight([requests, received_bytes, sent_bytes]: [f64; 3]) -> f64 {
+    requests + (received_bytes + sent_bytes) / BYTES_PER_REQUEST
 }
 
-impl ClientRates {
-    fn weight(&self) -> f64 {
-        weight(self.requests, self.received_bytes + self.sent_bytes)
-    }
+fn since(counts: Counts, start: Counts) -> Counts {
+    std::array::from_fn(|index| counts[index] - start[index])
 }
 
-impl TrackedConnection {
-    /// Returns the per-second rates since the previous call.
-    fn sample_rates(&mut self, now: Duration) -> [f64; 3] {
-        let ConnCounters { requests, received_bytes, sent_bytes, .. } = &*self.counts;
-        let counts = [requests, received_bytes, sent_bytes].map(|count| count.load(Relaxed));
-        let (sampled_at, baseline) = std::mem::replace(&mut self.baseline, (now, counts));
-        let seconds = now.saturating_sub(sampled_at).max(SAMPLE_INTERVAL).as_secs_f64();
-        std::array::from_fn(|index| (counts[index] - baseline[index]) as f64 / seconds)
+impl Period {
+    fn add_closed(&mut self, counters: &ConnCounters, counts: Counts) {
+        let client_key = if self.closed.len() < CLOSED_CLIENTS_MAX {
+            counters.client_key.lock().clone()
+        } else {
+            ClientKey::default()
+        };
+        let key = (counters.address.map(|address| address.ip()), client_key);
+        if counts != Counts::default() && (self.closed.len() < 2 * CLOSED_CLIENTS_MAX || self.closed.contains_key(&key))
+        {
+            let (address, sum) = self.closed.entry(key).or_default();
+            (*address, *sum) = (counters.address, std::array::from_fn(|index| sum[index] + counts[index]));
+        }
     }
 }
 
@@ -185,7 +203,11 @@ impl Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.stats.registry.lock().connections.remove(&self.id);
+        let mut registry = self.stats.registry.lock();
+        if let Some((counters, [previous, current])) = registry.connections.remove(&self.id) {
+            registry.periods[0].add_closed(&counters, since(current, previous));
+            registry.periods[1].add_closed(&counters, since(counters.load(), current));
+        }
     }
 }
 
@@ -197,6 +219,10 @@ fn add(count: &AtomicU64, delta: u64) -> u64 {
 }
 
 impl ConnCounters {
+    fn load(&self) -> Counts {
+        [&self.requests, &self.received_bytes, &self.sent_bytes].map(|count| count.load(Relaxed))
+    }
+
     /// Counts a request.
     pub(crate) fn record_request<B>(&self, request: &Request<B>) {
         // The first request may be a login without a token, and credentials rarely change later.
@@ -225,33 +251,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_are_ranked_by_activity_since_last_sample() {
+    fn rates_are_current_and_include_closed_connections() {
         let clock = Clock::system();
         let stats = Arc::new(ConnStats::new(clock.clone()));
-        let request = |user_agent: &str| Request::builder().header("user-agent", user_agent).body(()).unwrap();
-        let register = |address: &str| stats.register(Some(address.parse().unwrap()));
-        let (idle, busy, busier) = (register("10.0.0.1:1"), register("10.0.0.2:2"), register("10.0.0.2:3"));
-        let busy_work = |requests: usize| {
-            (0..requests).for_each(|_| busy.counts().record_request(&request("go")));
-            (0..requests * 2).for_each(|_| busier.counts().record_request(&request("go")));
+        let send = |connection: &Registration, user_agent: &str, count: usize| {
+            let request = Request::builder().header("user-agent", user_agent).body(()).unwrap();
+            (0..count).for_each(|_| connection.counts().record_request(&request));
         };
-        idle.counts().record_request(&request("python"));
-        busy_work(50);
-        clock.skew(10_000_000_000);
-        let clients = stats.top_clients();
-        let summary: Vec<_> =
-            clients.iter().map(|client| (client.address.unwrap().port(), client.connections)).collect();
-        assert_eq!(summary, [(3, 2), (1, 1)], "grouped by client, showing the busiest connection");
-        assert!((7.0..=15.0).contains(&clients[0].requests), "{clients:?}");
-        assert_eq!(clients[0].user_agent.as_ref().unwrap(), "go");
-        clock.skew(10_000_000_000);
-        idle.counts().record_sent(10 << 20);
-        drop(busier);
-        let clients = stats.top_clients();
-        assert_eq!(clients[0].address.unwrap().port(), 1, "bytes count, and earlier activity does not: {clients:?}");
-        assert_eq!((clients[1].connections, clients[1].requests), (1, 0.0));
-        drop((idle, busy));
-        assert!(Arc::ptr_eq(&clients, &stats.top_clients()), "a recent sample is reused");
-        assert!(stats.registry.lock().connections.is_empty());
+        let register = |port: u16| stats.register(Some(SocketAddr::from(([10, 0, 0, 1], port))));
+        let start_period_after = |days: i64| {
+            clock.skew(days * 86_400 * 1_000_000_000);
+            stats.start_period();
+        };
+        let ranking = || {
+            let clients = stats.top_clients(|_| None).into_iter();
+            let per_day = |client: &ClientRates| (client.rates[0] * 86_400.0).round();
+            Vec::from_iter(clients.map(|client| (client.address.unwrap().port(), client.connections, per_day(&client))))
+        };
+        let (old, formerly_busy) = (register(1), register(2));
+        send(&formerly_busy, "a", 1000);
+        start_period_after(60);
+        send(&old, "b", 40);
+        (0..20).for_each(|_| send(&register(3), "short", 1));
+        start_period_after(2);
+        assert_eq!(ranking(), [(1, 1, 20.0), (3, 0, 10.0), (2, 1, 0.0)]);
+        drop((old, formerly_busy));
+        assert_eq!(ranking(), [(1, 0, 20.0), (3, 0, 10.0)]);
+        start_period_after(2);
+        assert_eq!(ranking(), []);
     }
 }

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use hyper::body::Incoming;
 use kelson_base::metrics::Metrics;
 use kelson_base::proto::etcdserverpb::watch_server::Watch as _;
+use kelson_base::proto::quota::quota_server::QuotaServer;
 use kelson_base::proto::v3electionpb::election_server::ElectionServer;
 use kelson_base::proto::v3lockpb::lock_server::LockServer;
 use kelson_base::proto::{Codec, etcdserverpb as pb};
@@ -42,6 +43,7 @@ use crate::api::{gateway, grpc};
 use crate::raft::{self, Node};
 
 const KV: &str = "etcdserverpb.KV";
+const QUOTA: &str = "kelson_quota.Quota";
 const REFLECTION: &str = "grpc.reflection.v1.ServerReflection";
 /// The services whose methods are counted.
 const SERVICES: [&str; 9] = [
@@ -102,6 +104,7 @@ pub(super) struct ClientServices {
     pub audit: Option<Arc<Audit>>,
     pub lock: LockServer<grpc::lock::Lock>,
     pub election: ElectionServer<grpc::election::Election>,
+    pub(crate) prefix_quotas: QuotaServer<grpc::prefix_quotas::PrefixQuotas>,
     pub health: HealthServer<grpc::health::Health>,
     /// Serves `List`, which the generated health service lacks.
     pub(crate) health_direct: grpc::health::Health,
@@ -186,6 +189,7 @@ impl ClientServices {
                 with_deadline(self.health_direct.clone().list(request), call)
             }
             "grpc.health.v1.Health" => serve(&self.health, request, call),
+            QUOTA => serve(&self.prefix_quotas, request, call),
             REFLECTION => (self.reflection)(request),
             _ => Box::pin(std::future::ready(finish_response(unknown_method(&request, false).into_http(), call))),
         }
@@ -325,7 +329,7 @@ impl ClientServices {
         let path = request.uri().path();
         let Some(method) = self.metrics.grpc.method(path).filter(|_| request.uri().query().is_none()) else {
             let service = service_name(path);
-            return if service == REFLECTION {
+            return if [REFLECTION, QUOTA].contains(&service) {
                 Ok(None)
             } else {
                 Err(unknown_method(request, SERVICES.contains(&service)))

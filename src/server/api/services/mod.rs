@@ -13,6 +13,7 @@ use ::http::Request;
 use kelson_base::config::Config;
 use kelson_base::memory_budget;
 use kelson_base::proto::etcdserverpb as pb;
+use kelson_base::proto::quota::quota_server::QuotaServer;
 use kelson_base::proto::v3electionpb::election_server::ElectionServer;
 use kelson_base::proto::v3lockpb::lock_server::LockServer;
 use kelson_base::task::{self, Task};
@@ -24,6 +25,7 @@ use tonic::body::Body;
 use tonic_health::pb::health_server::HealthServer;
 
 use crate::api::admin_endpoints::AdminEndpoints;
+use crate::api::client_load::LocalLoad;
 use crate::api::debug_report::Reporter;
 use crate::api::events::EventLog;
 use crate::api::gateway::Gateway;
@@ -44,6 +46,7 @@ use crate::api::{http, member_health, probe};
 use crate::backup;
 use crate::lease::Lessor;
 use crate::maintenance::disk_usage::DiskUsage;
+use crate::maintenance::usage::UsageMeter;
 use crate::raft::Node;
 use crate::raft::metrics::Meter;
 use crate::raft::transport::MESSAGE_BYTES_MAX;
@@ -98,7 +101,8 @@ impl Services {
         let kv = Arc::new(grpc::kv::Kv::new(access.clone(), quota.clone(), limits, response_budget));
         let lease = {
             let _runtime = raft.enter();
-            grpc::lease::Lease::new(access.clone(), lessor.clone(), quota).with_shutdown_signal(serving_rx.clone())
+            grpc::lease::Lease::new(access.clone(), lessor.clone(), quota.clone())
+                .with_shutdown_signal(serving_rx.clone())
         };
         let sessions = grpc::concurrency::Sessions::new(kv.clone(), lease.clone(), hub.clone());
         let maintenance =
@@ -139,30 +143,37 @@ impl Services {
             audit: Audit::open(&config.audit_log, message_bytes_max, access.clone(), clock)?,
             lock: sized!(LockServer::new(grpc::lock::Lock::new(sessions.clone()))),
             election: sized!(ElectionServer::new(grpc::election::Election::new(sessions))),
+            prefix_quotas: sized!(QuotaServer::new(grpc::prefix_quotas::PrefixQuotas(access.clone()))),
             health: HealthServer::new(health.clone()),
             health_direct: health,
             reflection: reflection(),
         };
         let shared_access = access.clone();
         let logins = task::spawn_on(raft, async move { match access.run().await {} });
+        let usage = Arc::new(UsageMeter::new(node.clone()));
+        let sampled_usage = usage.clone();
         let mut tasks = vec![
             logins,
+            task::spawn_on(raft, async move { match quota.alarm.run().await {} }),
+            task::spawn_on(raft, async move { match sampled_usage.run().await {} }),
             task::spawn_on(raft, require_leader::monitor_leader(node.clone(), hub.clone(), leader_lost_tx)),
         ];
         if let Some(exporter) = exporter {
             tasks.push(task::spawn_on(raft, async move { match exporter.run().await {} }));
         }
         let events = Arc::new(EventLog::default());
-        if config.enable_ui {
+        if let Some(conn_stats) = conn_stats.clone() {
+            tasks.push(task::spawn_on(raft, async move { match conn_stats.run().await {} }));
             let recording = events.clone().run(node.clone());
             tasks.push(task::spawn_on(raft, async move { match recording.await {} }));
             let node = node.clone();
             tasks.push(task::spawn_on(raft, async move { match probe::record_history(node).await {} }));
         }
-        probe::register_gauges(metrics, node, hub);
+        probe::register_gauges(metrics, node, hub, &usage);
         let probe = Arc::new(probe::NodeProbe::new(node.clone(), backups));
         let reporter = Arc::new(Reporter::new(node.clone(), config.clone()));
-        let local_health = member_health::source(maintenance, probe.clone(), node.clone(), reporter.clone());
+        let load = conn_stats.clone().map(|stats| Arc::new(LocalLoad::new(shared_access.clone(), stats, slow_log)));
+        let local_health = member_health::source(maintenance, probe.clone(), node.clone(), reporter.clone(), load);
         let peer = grpc::peer::PeerService::new(node.clone(), lessor.clone()).with_health(local_health.clone());
         // Halved because peers are charged only for partial messages, which also get the unused
         // share of complete ones.
@@ -178,14 +189,7 @@ impl Services {
             client_http: probe::ClientHandler {
                 endpoints: client_http,
                 gateway,
-                admin: Arc::new(AdminEndpoints::new(
-                    shared_access,
-                    reporter,
-                    events,
-                    conn_stats,
-                    slow_log,
-                    local_health,
-                )),
+                admin: Arc::new(AdminEndpoints::new(shared_access, reporter, events, conn_stats, usage, local_health)),
             },
             metrics_http: Arc::new(http::HttpEndpoints::for_metrics(config, probe.clone(), metrics.clone())),
             probe: probe.clone(),

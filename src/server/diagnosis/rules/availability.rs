@@ -3,19 +3,28 @@
 use kelson_base::printable::shell_quote;
 use kelson_base::proto::etcdserverpb::Member;
 
-use super::Findings;
+use super::{Findings, Vantage};
 use crate::diagnosis::cluster::{Cluster, MemberStatus, NO_LEADER_ADVICE, WRONG_MEMBER};
 
 /// Reports unreachable members and their effect on the quorum. Returns true if it is lost.
-pub(super) fn check_availability(cluster: &Cluster, findings: &mut Findings) -> bool {
+pub(super) fn check_availability(cluster: &Cluster, vantage: Vantage, findings: &mut Findings) -> bool {
     let first_finding = findings.0.len();
     let voters: Vec<_> =
         cluster.members.iter().filter(|entry| !entry.member.is_learner && entry.member.id != 0).collect();
     // A leader steps down without a quorum, so a leader implies one even if this client cannot
     // reach it.
     let has_leader = cluster.leader().is_some();
+    let reachable = voters.iter().filter(|entry| entry.is_running()).count();
     // Membership changes need a quorum.
-    let can_reconfigure = voters.iter().filter(|entry| entry.is_running()).count() > voters.len() / 2 || has_leader;
+    let can_reconfigure = reachable > voters.len() / 2 || has_leader;
+    if vantage == Vantage::Member && reachable <= voters.len() / 2 {
+        findings.problem(
+            format!("this member reaches only {reachable} of {} voters, so it cannot serve writes", voters.len()),
+            "It may be cut off from the others, which may still have a quorum. Before you change anything, open the \
+             page of another member, or run kelson explain with the addresses of all members",
+        );
+        return true;
+    }
     for entry in &cluster.members {
         if let Err(reason) = &entry.sample {
             report_unreachable(cluster, entry, reason, can_reconfigure, findings);

@@ -2,6 +2,7 @@
 //! members and reports findings with a suggested fix. This module sends no requests.
 
 mod availability;
+mod space;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,8 +15,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use self::availability::check_availability;
-use super::cluster::{Cluster, FROZEN, MemberStatus, Sample, is_etcd, previous_sample, quota_usage};
+use super::cluster::{Cluster, FROZEN, Sample, previous_sample, quota_usage};
 use super::encryption;
+use crate::maintenance::usage;
 use crate::tls::expiry::Expiry;
 
 /// A problem or suggestion, with advice for the operator.
@@ -48,6 +50,17 @@ pub struct MemberReport {
     pub report: Value,
     /// The body of `/readyz/backup`.
     pub backup: Option<String>,
+    /// The body of `/debug/usage`.
+    pub usage: Option<usage::Report>,
+}
+
+/// Where the members were polled from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Vantage {
+    /// A client polled their client URLs.
+    Client,
+    /// One member polled its peers. If it reaches too few, it may be the one that is cut off.
+    Member,
 }
 
 /// A slower disk delays elections as well as writes.
@@ -73,12 +86,6 @@ const DISK_FREE_RATIO_MIN: f64 = 0.1;
 /// Such a disk is only a suggestion while its free space holds the quota this many times: once for
 /// the data, and once for the WAL or a snapshot.
 const FREE_QUOTAS_MIN: f64 = 2.0;
-/// Twice the default disk reserve. With less free space, a NOSPACE alarm is attributed to the disk.
-const LOW_DISK_BYTES: u64 = 128 << 20;
-/// A smaller database is not worth the pause that defragmentation causes.
-const FRAGMENTED_BYTES_MIN: f64 = 100e6;
-/// More uncompacted revisions than this suggest that compaction is not running.
-const HISTORY_REVISIONS_MAX: f64 = 5e6;
 
 /// A replica that lacks more revisions than this is reported as a problem.
 const REPLICA_LAG_REVISIONS_MAX: i64 = 1000;
@@ -105,10 +112,11 @@ pub fn diagnose_all(
     current: &[Cluster],
     previous: &[Cluster],
     reports: &BTreeMap<String, MemberReport>,
+    vantage: Vantage,
 ) -> Vec<Vec<Finding>> {
     let findings = |cluster| {
         let split = find_split(cluster, current, previous).or_else(|| find_other_cluster(cluster, current));
-        split.into_iter().chain(diagnose(cluster, previous, reports))
+        split.into_iter().chain(diagnose(cluster, previous, reports, vantage))
     };
     current.iter().map(|cluster| findings(cluster).collect()).collect()
 }
@@ -153,11 +161,17 @@ fn find_split(cluster: &Cluster, current: &[Cluster], previous: &[Cluster]) -> O
 }
 
 /// Runs the rules that need only one cluster.
-fn diagnose(cluster: &Cluster, previous: &[Cluster], reports: &BTreeMap<String, MemberReport>) -> Vec<Finding> {
+fn diagnose(
+    cluster: &Cluster,
+    previous: &[Cluster],
+    reports: &BTreeMap<String, MemberReport>,
+    vantage: Vantage,
+) -> Vec<Finding> {
     let mut findings = Findings::default();
-    let is_quorum_lost = check_availability(cluster, &mut findings);
+    let is_quorum_lost = check_availability(cluster, vantage, &mut findings);
     check_repairs(cluster, is_quorum_lost, &mut findings);
     check_alarms(cluster, reports, &mut findings);
+    space::check_usage(cluster, reports, &mut findings);
     check_replica(cluster, &mut findings);
     check_versions(cluster, &mut findings);
     check_clock_skew(cluster, &mut findings);
@@ -170,7 +184,7 @@ fn diagnose(cluster: &Cluster, previous: &[Cluster], reports: &BTreeMap<String, 
         let (name, previous) = (entry.name(), previous_sample(previous, sample));
         check_status(&name, sample, is_quorum_lost, &mut findings);
         check_certificates(&name, sample, &mut findings);
-        check_db_size(&name, sample, &mut findings);
+        space::check_db_size(&name, sample, &mut findings);
         check_lag(&name, cluster, sample, previous, &mut findings);
         check_latency(&name, sample, previous, &mut findings);
         check_resources(&name, sample, previous, &mut findings);
@@ -210,7 +224,7 @@ fn check_alarms(cluster: &Cluster, reports: &BTreeMap<String, MemberReport>, fin
             false => {
                 let name = alarm.split_once(" on ").map_or("", |(_, name)| name);
                 let alarmed = cluster.members.iter().find(|entry| entry.name() == name);
-                alarmed.map_or(NOSPACE_ADVICE, |alarmed| nospace_advice(alarmed, reports))
+                &space::nospace_advice(alarmed, reports)
             }
         };
         findings.problem(format!("alarm {alarm}"), advice);
@@ -246,36 +260,6 @@ fn check_replica(cluster: &Cluster, findings: &mut Findings) {
         );
     } else {
         findings.hint(format!("{SUMMARY}, {behind}"), "It rejects writes until a switch or kelson migrate --finish");
-    }
-}
-
-const NOSPACE_ADVICE: &str = "Writes are rejected. Delete keys and compact. If the member's log reports low disk \
-     space or memory, the alarm then clears automatically. If the quota is exhausted, also run: \
-     kelson ctl alarm disarm";
-
-/// Returns the advice for a NOSPACE alarm. etcd raises it only for the quota; kelson also raises it
-/// for low disk space or memory.
-fn nospace_advice(alarmed: &MemberStatus, reports: &BTreeMap<String, MemberReport>) -> &'static str {
-    if !alarmed.is_running() {
-        return "Writes are rejected. The member is not responding, so deleting keys may not help, and it cannot \
-                clear its alarm. Run: kelson ctl alarm disarm. The alarm returns if space is still short";
-    }
-    let Ok(sample) = &alarmed.sample else { return NOSPACE_ADVICE };
-    let (used, quota) = quota_usage(sample);
-    let is_quota_used = !sample.is_kelson() || (quota > 0.0 && used >= quota * USAGE_RATIO_MAX);
-    let disks = reports.get(&alarmed.endpoint).and_then(|member| member.report["disks"].as_array());
-    let is_disk_full =
-        disks.into_iter().flatten().any(|disk| disk["free_bytes"].as_u64().is_some_and(|free| free < LOW_DISK_BYTES));
-    match (is_quota_used, is_disk_full) {
-        (true, false) => {
-            "Writes are rejected because the quota is exhausted. Delete keys and compact (kelson ctl compaction \
-             REVISION, then defrag for etcd), or raise --quota-backend-bytes. Then: kelson ctl alarm disarm"
-        }
-        (false, true) => {
-            "Writes are rejected because the member's disk is nearly full. Delete keys and compact, or add disk \
-             space; the alarm then clears automatically"
-        }
-        (true, true) | (false, false) => NOSPACE_ADVICE,
     }
 }
 
@@ -489,38 +473,6 @@ fn check_certificates(name: &str, sample: &Sample, findings: &mut Findings) {
     }
 }
 
-fn check_db_size(name: &str, sample: &Sample, findings: &mut Findings) {
-    let status = &sample.status;
-    let (used, quota) = quota_usage(sample);
-    let is_fragmented =
-        is_etcd(sample) && status.db_size as f64 > FRAGMENTED_BYTES_MIN && status.db_size_in_use < status.db_size / 2;
-    let size = |bytes: f64| byte_size(bytes as u64);
-    if quota > 0.0 && used >= quota * USAGE_RATIO_MAX {
-        let advice = match is_fragmented {
-            true => "Most of the database file is unused. Run kelson ctl defrag, one member at a time",
-            false => {
-                "Writes are rejected once the quota is reached. Compact the history \
-                 (--auto-compaction-retention), delete unused keys, or raise --quota-backend-bytes"
-            }
-        };
-        findings.problem(format!("{name}: {} of the {} quota is used", size(used), size(quota)), advice);
-    } else if is_fragmented {
-        let (free, total) = (size((status.db_size - status.db_size_in_use) as f64), size(status.db_size as f64));
-        findings.hint(
-            format!("{name}: {free} of the {total} database file is unused"),
-            "Reclaim the space: kelson ctl defrag",
-        );
-    }
-    let revisions = sample.metric("etcd_debugging_mvcc_current_revision")
-        - sample.metric("etcd_debugging_mvcc_compact_revision").max(0.0);
-    if revisions > HISTORY_REVISIONS_MAX {
-        findings.hint(
-            format!("{name} keeps {revisions} revisions of history"),
-            "Compact the history: set --auto-compaction-retention=1h, or run kelson ctl compaction REVISION",
-        );
-    }
-}
-
 /// Reports a member whose applied index lags, or a learner that is ready for promotion.
 fn check_lag(name: &str, cluster: &Cluster, sample: &Sample, previous: Option<&Sample>, findings: &mut Findings) {
     let lag = cluster.max_raft_index().saturating_sub(sample.status.raft_applied_index);
@@ -600,7 +552,7 @@ fn check_debug_report(name: &str, sample: &Sample, report: &Value, findings: &mu
             let directory = disk["directory"].as_str().unwrap_or_default();
             let summary =
                 format!("{name}: the disk of {directory} has {} of {} left", byte_size(free), byte_size(total));
-            if quota > 0.0 && free.saturating_sub(LOW_DISK_BYTES) as f64 >= FREE_QUOTAS_MIN * quota {
+            if quota > 0.0 && free.saturating_sub(space::LOW_DISK_BYTES) as f64 >= FREE_QUOTAS_MIN * quota {
                 findings.hint(summary, "That is enough for the quota, unless other programs take it");
             } else {
                 findings.problem(

@@ -3,6 +3,7 @@
 use kelson_base::proto::etcdserverpb::{Member, ResponseHeader, StatusResponse};
 
 use super::*;
+use crate::diagnosis::cluster::MemberStatus;
 use crate::diagnosis::scrape::Scrape;
 
 /// Returns a healthy member of a cluster whose leader is member 1.
@@ -35,7 +36,7 @@ fn summaries_with(change: impl FnOnce(&mut Vec<MemberStatus>), reports: BTreeMap
 fn findings(change: impl FnOnce(&mut Vec<MemberStatus>), reports: &BTreeMap<String, MemberReport>) -> Vec<Finding> {
     let mut members = vec![member(1, ""), member(2, ""), member(3, "")];
     change(&mut members);
-    diagnose(&Cluster { id: 9, members, autopilot: None }, &[], reports)
+    diagnose(&Cluster { id: 9, members, autopilot: None }, &[], reports, Vantage::Client)
 }
 
 #[test]
@@ -100,12 +101,47 @@ fn nospace_advice_distinguishes_disk_from_quota() {
             status.errors = vec!["memberID:1 alarm:NOSPACE ".into()];
         };
         let report = json!({ "disks": [{ "directory": "/d", "free_bytes": free, "total_bytes": 1_u64 << 40 }] });
-        let reports = BTreeMap::from([("e1".to_owned(), MemberReport { report, backup: None })]);
+        let reports = BTreeMap::from([("e1".to_owned(), MemberReport { report, backup: None, usage: None })]);
         let alarm = findings(full, &reports).into_iter().find(|finding| finding.summary.starts_with("alarm"));
         alarm.unwrap().advice
     };
-    assert!(advice(10, 1 << 20).ends_with("the alarm then clears automatically"));
-    assert!(advice(990, 1 << 39).ends_with("Then: kelson ctl alarm disarm"));
+    assert!(advice(10, 1 << 20).contains("disk is nearly full"));
+    assert!(advice(990, 1 << 39).contains("quota is exhausted"));
+    assert!(advice(10, 1 << 39).ends_with("kelson ctl alarm disarm"));
+}
+
+#[test]
+fn cause_is_named_and_deleting_is_advised_only_for_live_keys() {
+    let text = |live_bytes: u64, history_bytes: u64| {
+        let figures = usage::Figures { live_bytes, history_bytes, written_bytes_per_second: 2.0, ..Default::default() };
+        let (key, manager) = (usage::Key(b"/hot".to_vec()), Some("argo".to_owned()));
+        let rows = vec![usage::Row { key, manager, figures, ..Default::default() }];
+        let usage = Some(usage::Report { quota_bytes: Some(1000), total: figures, rows, ..Default::default() });
+        let full = |members: &mut Vec<MemberStatus>| {
+            let metrics = format!("kelson_build_info 1\netcd_mvcc_db_logical_size_in_bytes {live_bytes}\n");
+            members[0] = member(1, &metrics);
+            let status = status(&mut members[0]);
+            (status.db_size_in_use, status.db_size_quota) = (900, 1000);
+        };
+        let reports = BTreeMap::from([("e1".to_owned(), MemberReport { usage, ..Default::default() })]);
+        findings(full, &reports).iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
+    };
+    let history = text(100, 800);
+    assert!(history.contains("is /hot: 100 B live and 800 B of history, last written by argo"), "{history}");
+    assert!(history.contains("is full in 50s") && !history.to_lowercase().contains("delete"), "{history}");
+    assert!(text(800, 100).contains("Delete those"));
+}
+
+#[test]
+fn member_without_a_quorum_advises_no_recovery() {
+    let mut members = Vec::from([1, 2, 3].map(|id| member(id, "")));
+    members[1..].iter_mut().for_each(|peer| peer.sample = Err("no response on its peer port".into()));
+    status(&mut members[0]).leader = 0;
+    let cluster = Cluster { id: 9, members, autopilot: None };
+    let text = |vantage| format!("{:?}", diagnose(&cluster, &[], &BTreeMap::new(), vantage));
+    assert!(text(Vantage::Client).contains("--restore-from"));
+    let own = text(Vantage::Member);
+    assert!(own.contains("cut off") && !own.contains("--restore-from") && !own.contains("member remove"), "{own}");
 }
 
 #[test]
@@ -129,7 +165,7 @@ fn alarm_is_parsed_with_either_spacing() {
 #[test]
 fn disabled_backups_are_detected_without_settings() {
     let backup = Some("[-]backup failed: there are none: set --backup-dir or --backup-url\n".to_owned());
-    let reports = BTreeMap::from([("e1".to_owned(), MemberReport { report: Value::Null, backup })]);
+    let reports = BTreeMap::from([("e1".to_owned(), MemberReport { report: Value::Null, backup, usage: None })]);
     assert_eq!(summaries_with(|_| (), reports), ["backups are not configured"]);
 }
 
@@ -141,7 +177,7 @@ fn pending_repairs_are_reported_and_a_spare_needs_no_promotion() {
     let spare = json!({ "id": "4", "role": "spare" });
     let report = json!({ "members": [spare], "waiting_for": ["start b"], "awaiting_upgrade": ["upgrade c"] });
     let cluster = Cluster { id: 9, members, autopilot: serde_json::from_value(report).unwrap() };
-    let findings = diagnose(&cluster, &[], &BTreeMap::new());
+    let findings = diagnose(&cluster, &[], &BTreeMap::new(), Vantage::Client);
     let actual: Vec<_> = findings.iter().map(|finding| (finding.is_problem, finding.summary.as_str())).collect();
     assert_eq!(actual, [(true, "start b"), (false, "upgrade c")]);
 }
@@ -280,7 +316,7 @@ fn reports_alarms_low_space_and_backup_failures() {
     assert_eq!(full, expected);
     let disk = json!({ "directory": "/d", "free_bytes": 5_000_000, "total_bytes": 100_000_000 });
     let report = json!({ "disks": [disk], "settings": { "unsafe-no-fsync": "true" } });
-    let reports = BTreeMap::from([("e1".to_owned(), MemberReport { report, backup: None })]);
+    let reports = BTreeMap::from([("e1".to_owned(), MemberReport { report, backup: None, usage: None })]);
     let expected = [
         "backups are not configured",
         "! m1: the disk of /d has 5.0 MB of 100 MB left",
@@ -289,7 +325,7 @@ fn reports_alarms_low_space_and_backup_failures() {
     assert_eq!(summaries_with(|_| (), reports), expected);
     let report = json!({ "settings": { "backup-dir": "/b" } });
     let backup = Some("[-]backup failed: no successful backup yet\n".to_owned());
-    let reports = BTreeMap::from([("e1".to_owned(), MemberReport { report, backup })]);
+    let reports = BTreeMap::from([("e1".to_owned(), MemberReport { report, backup, usage: None })]);
     assert_eq!(summaries_with(|_| (), reports), ["! backups: no successful backup yet"]);
 }
 
@@ -297,7 +333,7 @@ fn reports_alarms_low_space_and_backup_failures() {
 fn mostly_full_disk_is_a_problem_only_if_the_quota_may_not_fit() {
     let disk = json!({ "directory": "/d", "free_bytes": 19_000_000_000_u64, "total_bytes": 271_000_000_000_u64 });
     for (quota, mark) in [(2_000_000_000, ""), (10_000_000_000, "! "), (-1, "! ")] {
-        let report = MemberReport { report: json!({ "disks": [disk] }), backup: None };
+        let report = MemberReport { report: json!({ "disks": [disk] }), backup: None, usage: None };
         let reports = BTreeMap::from([("e1".to_owned(), report)]);
         let summaries = summaries_with(|members| status(&mut members[0]).db_size_quota = quota, reports);
         assert!(summaries.contains(&format!("{mark}m1: the disk of /d has 19 GB of 271 GB left")), "{summaries:?}");

@@ -5,9 +5,9 @@
 //! ends. A learner only warns, because the voters do not depend on it. A member that cannot write its
 //! files raises no alarm either, because no client could end its shortage.
 //!
-//! The backend quota (`api::grpc::limits::quota`) uses the same alarm, and `alarm disarm` does not
-//! distinguish them. A marker file in the data directory ensures that this task clears only its own
-//! alarm, even after a restart. The leader clears the alarms of removed members.
+//! An operator can raise the same alarm. A marker file in the data directory ensures that this task
+//! clears only its own, even after a restart. The leader clears the alarms of removed members. The
+//! storage quota has an alarm of its own (`api::grpc::limits::quota_alarm`).
 
 pub mod memory;
 
@@ -87,7 +87,7 @@ pub async fn run(node: Arc<Node>, marker: AlarmMarker, mut memory: MemoryGuard) 
         node.set_spare_memory(memory.spare_bytes());
         let member_id = node.status().member_id;
         let alarm = pb::AlarmMember { member_id, alarm: pb::AlarmType::Nospace.into() };
-        let is_raised = node.store().alarms().contains(&alarm);
+        let is_raised = node.store().stored_alarms().contains(&alarm);
         // A member that is about to stop must not leave its alarm behind.
         let shortage = shortage.filter(|_| !matches!(node.hang(), Some(Hang::Unwritable | Hang::Flush(_))));
         let transition = match &shortage {
@@ -133,7 +133,7 @@ fn orphaned_alarm(node: &Node) -> Option<(u64, AlarmAction)> {
     if !node.is_leader() {
         return None;
     }
-    let mut alarms = node.store().alarms().into_iter();
+    let mut alarms = node.store().stored_alarms().into_iter();
     let orphan =
         alarms.find(|alarm| alarm.alarm == pb::AlarmType::Nospace as i32 && node.is_removed(alarm.member_id))?;
     tracing::info!(member_id = format!("{:x}", orphan.member_id), "clearing alarm NOSPACE of a removed member");

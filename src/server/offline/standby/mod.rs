@@ -180,7 +180,7 @@ impl Standby {
         self.dir.clear()?;
         // Only now, so that the file never contradicts an installed state.
         MemberFlags::of(&self.config).save(&self.dir)?;
-        for active in store.alarms() {
+        for active in store.stored_alarms() {
             // The alarms concern the source's members and would reject the replicated writes.
             let action = pb::alarm_request::AlarmAction::Deactivate.into();
             let deactivate = pb::AlarmRequest { action, member_id: active.member_id, alarm: active.alarm };

@@ -29,7 +29,6 @@ use tokio::sync::Notify;
 use self::change_logging::Members;
 use super::batcher::{Batcher, Reply};
 use super::metrics::Meter;
-use super::quota::Quota;
 
 /// An entry that notifies more watched ranges than this takes several milliseconds, and is applied
 /// off the Raft thread.
@@ -62,8 +61,6 @@ pub(crate) struct Applier {
     pub progress: Notify,
     /// Records apply metrics.
     pub meter: Meter,
-    /// This member's backend quota.
-    pub quota: Quota,
     member_id: u64,
     /// The local batchers, which may be waiting for an entry's results.
     batchers: [Arc<Batcher>; 2],
@@ -94,7 +91,6 @@ impl Applier {
             state: Arc::new(LiveState::new(store, applied_state, meter.metrics.clone(), meter.clock.clone())),
             progress: Notify::new(),
             meter,
-            quota: Quota::default(),
             hub,
             member_id,
             batchers,
@@ -102,12 +98,6 @@ impl Applier {
             #[cfg(feature = "simulation")]
             observer: std::sync::OnceLock::new(),
         }
-    }
-
-    /// Sets the backend quota.
-    pub(super) fn with_quota(mut self, quota: Quota) -> Self {
-        self.quota = quota;
-        self
     }
 
     /// Sets an observer that sees every applied entry.
@@ -281,7 +271,6 @@ impl Applier {
         let mut results = Vec::with_capacity(commands.len());
         let mut batches = Vec::with_capacity(commands.len());
         for command in commands {
-            let fits_quota = self.quota.allows(&self.state.store, command) || self.is_learner.load(Ordering::Acquire);
             let before = match command.split_caller().1 {
                 Command::Compact(request) => Some((self.state.store.begin_scan(), request.revision)),
                 _ => None,
@@ -290,7 +279,7 @@ impl Applier {
                 (caller, Command::Auth(change)) => Some((caller, change, self.state.store.auth().load())),
                 _ => None,
             };
-            let (mut applied, effects) = self.state.store.apply_with_mode(command, response_mode);
+            let (applied, effects) = self.state.store.apply_with_mode(command, response_mode);
             if let Some((caller, change, before)) = auth_change
                 && applied.response.is_ok()
             {
@@ -300,12 +289,6 @@ impl Applier {
                 && applied.response.is_ok()
             {
                 self.state.compactions.enqueue(before, revision);
-            }
-            if !fits_quota && applied.response.is_ok() {
-                // The write stays applied, as on every member, but the client learns that it
-                // exceeded the quota.
-                self.quota.notify_exceeded();
-                applied.response = Err(state::Error::NoSpace);
             }
             meter.record_command(command, &applied, &effects);
             results.push(applied);

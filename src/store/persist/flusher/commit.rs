@@ -56,7 +56,6 @@ impl PendingCommit {
         }
         if is_flush_due {
             let unflushed = store.unflushed();
-            context.live.writes.catch_up(store);
             flush(store, &unflushed, context.dir(), file_bytes / RETAINED_DIVISOR)?;
             self.flushed_bytes += unflushed_bytes;
         }
@@ -77,7 +76,6 @@ impl PendingCommit {
         debug_assert_eq!(meta.revision, live.store.revision(), "only the applier changes the store");
         drop(apply_lock);
         if applied_state.log_id.is_some() {
-            live.writes.catch_up(&live.store);
             snapshots.find_missing_files(unflushed.files())?;
             // The events on the heap refer to their previous records, which would pin replaced files.
             let heap_bytes =

@@ -105,7 +105,6 @@ impl Worker {
     /// Runs one round, and returns the time until the next.
     fn round(&mut self, mut waiters: Vec<Waiter>) -> Duration {
         let live = self.context.live.clone();
-        live.writes.catch_up(&live.store);
         let compaction_delay = self.compaction.step(&self.context);
         let now = live.clock.now();
         if now >= self.check_at {

@@ -131,7 +131,9 @@ fn write_buckets(
     meta: &Meta,
     put_records: impl FnOnce(&mut SnapshotWriter) -> Result<(), etcd_snapshot::Error>,
 ) -> Result<(), etcd_snapshot::Error> {
-    file.write_alarms(&meta.alarms)?;
+    // Whichever store loads the file checks its own quota.
+    let alarms = meta.alarms.iter().filter(|alarm| alarm.alarm != crate::state::QUOTA_ALARM);
+    file.write_alarms(&alarms.copied().collect::<Vec<_>>())?;
     if let Some(auth) = &meta.auth {
         file.write_auth(&etcd_snapshot::Auth {
             enabled: auth.enabled,

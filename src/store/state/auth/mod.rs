@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use prost::Message;
 
 use super::meta::{AuthMeta, UserMeta};
-use ranges::RangeSet;
+pub use ranges::RangeSet;
 
 mod change;
 mod ranges;
@@ -211,7 +211,7 @@ impl User {
         self.is_root || self.ranges(access).covers_all(seek)
     }
 
-    fn ranges(&self, access: Access) -> &RangeSet {
+    pub(super) fn ranges(&self, access: Access) -> &RangeSet {
         match access {
             Access::Read => &self.readable,
             Access::Write => &self.writable,

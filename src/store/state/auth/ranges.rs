@@ -6,7 +6,7 @@ use bytes::Bytes;
 /// Sorted half-open ranges, with a gap of at least one key between neighbours. An end of `None` is
 /// unbounded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct RangeSet(Vec<(Bytes, Option<Bytes>)>);
+pub struct RangeSet(Vec<(Bytes, Option<Bytes>)>);
 
 impl RangeSet {
     /// Builds the union of `(key, range_end)` pairs. As in a request, an empty end means a single
@@ -38,11 +38,16 @@ impl RangeSet {
         Self(merged)
     }
 
+    /// Returns the ranges in order, each as its first key and its exclusive end, if it has one.
+    pub fn spans(&self) -> &[(Bytes, Option<Bytes>)] {
+        &self.0
+    }
+
     /// Returns true if the set contains every key of a requested range.
     ///
     /// A range that ends before it starts is empty, and counts as covered if its start key is. etcd
     /// does the same for a user with one permission, but misses some cases for a user with several.
-    pub(crate) fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
+    pub fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
         let Some(end) = self.containing_range_end(key) else { return false };
         match (range_end, end) {
             ([], _) | (_, None) => true,

@@ -18,7 +18,7 @@ use kelson_base::proto::Version;
 use kelson_base::proto::etcdserverpb as pb;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 
-use super::key_index::{KeyRange, NEWEST};
+use super::key_index::{KeyRange, NEWEST, Space};
 use super::range::Reader;
 use super::read_budget::compare_steps;
 
@@ -69,7 +69,7 @@ pub(crate) fn estimate_steps(reader: Reader<'_>, range: KeyRange<'_>, operand_by
         KeyRange::Span { .. } if steps_per_key == 1 => reader.index.count(range, NEWEST),
         KeyRange::Span { .. } => {
             // A comparison reads no more than the stored value, however long the operand is.
-            let (keys, bytes) = reader.index.count_and_bytes(range);
+            let Space { keys, live_bytes: bytes, .. } = reader.index.space(range);
             keys.saturating_mul(steps_per_key).min(keys.saturating_add(compare_steps(bytes as usize)))
         }
     }

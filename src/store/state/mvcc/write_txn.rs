@@ -53,10 +53,8 @@ pub struct OpCounts {
 /// A command's effect on the store's [`Sizes`](crate::state::Sizes).
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ByteDelta {
-    /// The change in live bytes.
-    pub live: i64,
-    /// The change in bytes of superseded records and tombstones.
-    pub history: i64,
+    /// The bytes of the tombstones written.
+    pub tombstones: u64,
     /// The bytes written by puts.
     pub put: i64,
     /// The change in the total length of the live keys.
@@ -190,11 +188,7 @@ impl<'a> WriteTxn<'a> {
         let record = written.expect("the index always calls the closure");
         self.record_lease_move(&record, lease_change);
         self.bytes.put += size(&record);
-        self.bytes.live += size(&record);
-        if let Some(previous) = &previous {
-            self.bytes.live -= previous.size() as i64;
-            self.bytes.history += previous.size() as i64;
-        } else {
+        if previous.is_none() {
             self.bytes.keys += request.key.len() as i64;
         }
         if self.batch.changes.is_empty() {
@@ -214,9 +208,8 @@ impl<'a> WriteTxn<'a> {
             let sub = batch.change_count();
             let old = entry.newest();
             let tombstone_bytes = Record::tombstone_size(entry.key_len(), batch.revision);
-            bytes.live -= i64::from(old.size);
             bytes.keys -= entry.key_len() as i64;
-            bytes.history += i64::from(old.size) + tombstone_bytes as i64;
+            bytes.tombstones += tombstone_bytes as u64;
             *listed_bytes_left = listed_bytes_left.saturating_sub(Change::OVERHEAD_BYTES + tombstone_bytes);
             let is_bulk = *listed_bytes_left == 0;
             if is_bulk {

@@ -66,7 +66,7 @@ impl Store {
                 cursor.current = None;
             }
         }
-        let (generation, records, flushed) = (data.generation, data.records.clone(), data.flushed.clone());
+        let (records, flushed) = (data.records.clone(), data.flushed.clone());
         // Hand the locks to their waiters, because the next slice would usually get them first.
         RwLockWriteGuard::unlock_fair(data);
         let (completed_revision, is_pass_finished) = (cursor.completed_revision, cursor.current.is_none());
@@ -74,21 +74,14 @@ impl Store {
         // Count and free the garbage outside the locks.
         let done = is_pass_finished && completed_revision >= target;
         drop(pruned_log);
-        let (mut bytes, mut dropped) = (0, 0);
+        let mut dropped = 0;
         for version in garbage.versions() {
             assert!(version.main <= compacted, "compaction at {compacted} keeps revision {}", version.main);
-            (bytes, dropped) = (bytes + u64::from(version.size), dropped + 1);
+            dropped += 1;
             if version.main <= flushed.revision {
                 records.file_of(&version).mark_dead(version.revision());
             } else {
                 flushed.dropped.lock().insert(version.revision());
-            }
-        }
-        if bytes > 0 {
-            let mut data = self.data.write();
-            // If the state was replaced in the meantime, its sizes never included these records.
-            if data.generation == generation {
-                data.sizes.history_bytes = data.sizes.history_bytes.saturating_sub(bytes);
             }
         }
         CompactSlice { done, is_held, completed_revision, dropped }

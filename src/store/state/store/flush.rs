@@ -98,7 +98,7 @@ impl Store {
     /// Returns the most disk space that the tombstones take, if they are all the history that is left.
     pub fn retained_tombstone_bytes_max(&self) -> u64 {
         let data = self.data.read();
-        tombstone_bytes_max(data.index.stale_keys(), data.sizes.history_bytes)
+        tombstone_bytes_max(data.index.stale_keys(), data.index.total_space().history_bytes)
     }
 
     /// Returns the data files in revision order.

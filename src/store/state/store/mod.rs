@@ -31,10 +31,10 @@ use parking_lot::{Mutex, RwLock};
 use super::mvcc::compaction_cursor::CompactionCursor;
 use super::mvcc::event::SharedBatch;
 use super::mvcc::history::{self, ReadLimits};
-use super::mvcc::key_index::KeyIndex;
+use super::mvcc::key_index::{KeyIndex, KeyRange, Space};
 use super::mvcc::range::Reader;
 use super::mvcc::view::View;
-use super::mvcc::write_txn::{ByteDelta, WriteOutcome};
+use super::mvcc::write_txn::WriteOutcome;
 use crate::state::alarm::Alarms;
 use crate::state::auth::{Auth, AuthStore, Caller};
 use crate::state::command::Command;
@@ -43,6 +43,7 @@ use crate::state::lease::{LeaseInfo, Leases};
 use crate::state::meta::{FORMAT, Meta};
 use crate::state::mvcc::records::Records;
 use crate::state::permission;
+use crate::state::prefix_quota::PrefixQuotas;
 
 /// The requested history has been compacted. Holds the compacted revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -60,6 +61,18 @@ pub struct Sizes {
     pub history_bytes: u64,
     /// The total size of the records written by puts since the process started. Never decreases.
     pub put_bytes: u64,
+}
+
+/// How full the store is.
+#[derive(Clone, Copy, Debug)]
+pub struct Fill {
+    /// Live data plus history. etcd counts the size of its file instead, which a compaction does not
+    /// reduce.
+    pub used_bytes: u64,
+    /// Changes whenever a compaction frees space, and not with writes.
+    pub freed_mark: u64,
+    /// True if any member has raised [`QUOTA_ALARM`](crate::state::QUOTA_ALARM).
+    pub has_quota_alarm: bool,
 }
 
 /// The replicated state of one member. It is internally synchronized; the module documentation
@@ -92,8 +105,12 @@ pub struct StoreData {
     pub records: Records,
     /// The progress of flushing.
     pub(crate) flushed: flush::Flushed,
-    /// `sizes.keys` is not maintained here; it comes from the index.
-    pub sizes: Sizes,
+    /// See [`Sizes::put_bytes`].
+    put_bytes: u64,
+    /// The total size of the records and tombstones written since this state was loaded.
+    pub(crate) written_bytes: u64,
+    /// The space that the keys took before they were unloaded.
+    unloaded_space: Space,
     /// The total length of the live keys.
     pub key_bytes: u64,
     /// The active alarms.
@@ -104,6 +121,8 @@ pub struct StoreData {
     pub downgrade: Option<String>,
     /// True in replica mode.
     pub is_replica: bool,
+    /// The quotas of key prefixes.
+    pub(crate) prefix_quotas: PrefixQuotas,
     /// The number of calls to [`Store::replace`].
     pub(crate) generation: u64,
     /// True after [`Store::unload`]. `index` is then empty, and must not be served.
@@ -125,7 +144,10 @@ impl Store {
             compact_revision: 0,
             records: Records::default(),
             flushed: flush::Flushed::default(),
-            sizes: Sizes::default(),
+            put_bytes: 0,
+            written_bytes: 0,
+            unloaded_space: Space::default(),
+            prefix_quotas: PrefixQuotas::default(),
             key_bytes: 0,
             alarms: Alarms::default(),
             members: BTreeMap::new(),
@@ -173,7 +195,7 @@ impl Store {
             data.compact_revision
         );
         self.holds.pin_below(other_data.compact_revision, &data);
-        other_data.sizes.put_bytes = data.sizes.put_bytes;
+        other_data.put_bytes = data.put_bytes;
         other_data.generation = data.generation + 1;
         let auth = AuthStore::new(Auth::clone(&self.auth.load()));
         // Install the new permissions before the new data becomes visible.
@@ -282,12 +304,29 @@ impl Store {
     /// Returns the key count and logical size.
     pub fn sizes(&self) -> Sizes {
         let data = self.data.read();
-        Sizes { keys: data.index.live_keys(), ..data.sizes }
+        let Space { keys, live_bytes, history_bytes } = data.space();
+        Sizes { keys, live_bytes, history_bytes, put_bytes: data.put_bytes }
+    }
+
+    /// Returns the state of the store that its quota depends on.
+    pub fn fill(&self) -> Fill {
+        let data = self.data.read();
+        let used_bytes = data.space().bytes();
+        Fill {
+            used_bytes,
+            freed_mark: data.written_bytes.wrapping_sub(used_bytes),
+            has_quota_alarm: data.alarms.quota_owners().next().is_some(),
+        }
+    }
+
+    /// Returns the space that the versions of one key take.
+    pub fn space_of(&self, key: &[u8]) -> Space {
+        self.data.read().index.space(KeyRange::One(key))
     }
 
     /// Returns the size of a key's record, or 0 if the key does not exist.
     pub fn record_bytes(&self, key: &[u8]) -> u64 {
-        self.data.read().index.get(key).map_or(0, |entry| entry.live_bytes())
+        self.space_of(key).live_bytes
     }
 
     /// Returns a lease with its keys. There may be a million keys, and lease changes block while
@@ -360,9 +399,15 @@ impl Store {
         Ok(check(permission::Authorizer::new(&auth, caller, &self.leases)?)?)
     }
 
-    /// Returns the active alarms.
+    /// Returns the active alarms as clients see them.
     pub fn alarms(&self) -> Vec<pb::AlarmMember> {
         self.data.read().alarms.list()
+    }
+
+    /// Returns the active alarms as they are stored, where [`QUOTA_ALARM`](crate::state::QUOTA_ALARM)
+    /// differs from NOSPACE.
+    pub fn stored_alarms(&self) -> Vec<pb::AlarmMember> {
+        self.data.read().alarms.stored()
     }
 
     /// Returns the etcd version that the cluster presents and writes snapshots for; see
@@ -397,17 +442,22 @@ impl Store {
             revision: data.revision,
             compact_revision: data.compact_revision,
             leases,
-            alarms: data.alarms.list(),
+            alarms: data.alarms.stored(),
             members: data.members.values().cloned().collect(),
             auth,
             downgrade: data.downgrade.clone(),
             is_replica: data.is_replica,
+            prefix_quotas: data.prefix_quotas.meta(),
         };
         Meta { format: meta.oldest_format(), ..meta }
     }
 }
 
 impl StoreData {
+    fn space(&self) -> Space {
+        if self.is_unloaded { self.unloaded_space } else { self.index.total_space() }
+    }
+
     /// Pins the newest state.
     pub(crate) fn view(&self) -> View {
         View {
@@ -441,17 +491,10 @@ impl StoreData {
             assert_eq!(batch.revision, self.revision + 1, "revisions are consecutive");
             self.revision = batch.revision;
             self.records.push(batch.clone());
-            self.sizes.add(outcome.bytes);
+            self.put_bytes += outcome.bytes.put.cast_unsigned();
+            self.written_bytes += outcome.bytes.put.cast_unsigned() + outcome.bytes.tombstones;
             self.key_bytes = self.key_bytes.saturating_add_signed(outcome.bytes.keys);
         }
         self.revision
-    }
-}
-
-impl Sizes {
-    fn add(&mut self, delta: ByteDelta) {
-        self.live_bytes = self.live_bytes.saturating_add_signed(delta.live);
-        self.history_bytes = self.history_bytes.saturating_add_signed(delta.history);
-        self.put_bytes = self.put_bytes.saturating_add_signed(delta.put);
     }
 }

@@ -50,6 +50,7 @@ impl Store {
         data.members = meta.members.into_iter().map(|member| (member.id, member)).collect();
         data.downgrade = meta.downgrade;
         data.is_replica = meta.is_replica;
+        data.prefix_quotas = meta.prefix_quotas.into_iter().collect();
         Ok((Self::from_parts(leases, data, Auth::new(meta.auth)), blocks_read))
     }
 
@@ -144,15 +145,12 @@ impl Batch {
 impl super::StoreData {
     /// Adds a version that is newer than all others of its key.
     fn add_version(&mut self, key: &[u8], version: Version, leases: &mut Leases) {
-        let Self { sizes, key_bytes, .. } = self;
-        *if version.is_tombstone { &mut sizes.history_bytes } else { &mut sizes.live_bytes } += u64::from(version.size);
+        let key_bytes = &mut self.key_bytes;
         self.index.load(key, |entry| {
             let previous = entry.and_then(|entry| entry.live());
             *key_bytes += if version.is_tombstone { 0 } else { key.len() as u64 };
             *key_bytes -= if previous.is_some() { key.len() as u64 } else { 0 };
             let previous = previous.unwrap_or_default();
-            sizes.live_bytes -= u64::from(previous.size);
-            sizes.history_bytes += u64::from(previous.size);
             // Only live keys are attached, whatever lease a file gives for a tombstone.
             let lease = if version.is_tombstone { 0 } else { version.lease };
             if previous.lease != lease {

@@ -35,6 +35,7 @@ impl Store {
         let mut data = self.data.write();
         data.is_unloaded = true;
         let index = take(&mut data.index);
+        data.unloaded_space = index.total_space();
         drop(data);
         let lease_keys = self.leases.write().detach_all();
         drop(writer);

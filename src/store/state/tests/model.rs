@@ -132,7 +132,9 @@ impl Model {
                 self.downgrade = info.enabled.then(|| info.target_version.clone());
                 Response::Downgraded { from, to: self.cluster_version() }
             }
-            Command::SetReplica(_) | Command::PromoteReplica(_) => unreachable!("the generator has no replica mode"),
+            Command::SetReplica(_) | Command::PromoteReplica(_) | Command::SetQuota(_) => {
+                unreachable!("it is not generated")
+            }
             Command::WithCaller(_) => unreachable!("caller wrappers are never nested"),
         };
         if !pending.events.is_empty() {

@@ -481,15 +481,21 @@ impl Harness {
     }
 
     fn check_prefixes(&self) {
-        let mut expected = std::collections::BTreeMap::<&[u8], (u64, u64)>::new();
-        for (key, kv) in self.model.newest() {
-            let prefix = if key.starts_with(b"/") { "/registry/pods" } else { "" }.as_bytes();
-            assert_eq!(prefix_of(key), prefix);
-            let sum = expected.entry(prefix).or_default();
-            *sum = (sum.0 + 1, sum.1 + record(key, kv).as_bytes().len() as u64);
-        }
-        let actual = self.store.view().prefix_stats();
-        assert!(actual.iter().map(|prefix| (&prefix.name[..], (prefix.keys, prefix.bytes))).eq(expected), "{actual:?}");
+        let (grouping, view) = (crate::state::usage::Grouping::Depth(usize::MAX), self.store.view());
+        let (rows_max, visits_max) = (usize::MAX, usize::MAX);
+        let query = crate::state::usage::Query {
+            prefix: b"",
+            readable: None,
+            grouping,
+            after_revision: 0,
+            rows_max,
+            visits_max,
+        };
+        let rows = view.usage(&query).rows;
+        let live = rows.iter().filter(|(_, row)| row.space.keys > 0);
+        let newest = self.model.newest();
+        let expected = newest.iter().map(|(key, kv)| (&key[..], record(key, kv).as_bytes().len() as u64));
+        assert!(live.map(|(name, row)| (&name.bytes[..], row.space.live_bytes)).eq(expected), "{rows:?}");
     }
 
     fn check_sizes(&self) {

@@ -101,7 +101,9 @@ fn report_json(inspection: &Inspection, prefix: &[u8], depth: usize) -> Value {
         .collect();
     let prefixes: Value = usage_by_prefix(&store.view(), prefix, depth)
         .iter()
-        .map(|usage| json!({ "prefix": escape::text(&usage.prefix), "keys": usage.keys, "bytes": usage.bytes }))
+        .map(|(prefix, space)| {
+            json!({ "prefix": escape::text(prefix), "keys": space.keys, "bytes": space.live_bytes, "history_bytes": space.history_bytes })
+        })
         .collect();
     json!({
         "product": if *is_etcd { "etcd" } else { "kelson" },
@@ -164,8 +166,11 @@ fn write_report(out: &mut String, inspection: &Inspection, prefix: &[u8], depth:
     writeln!(out, "keys by prefix")?;
     write_list(
         out,
-        usage_by_prefix(&store.view(), prefix, depth).into_iter().map(|usage| {
-            format!("{:>10}  {:>8}  {}*", usage.keys, byte_size(usage.bytes), escape::name(&usage.prefix))
+        usage_by_prefix(&store.view(), prefix, depth).into_iter().map(|(prefix, space)| {
+            let history =
+                (space.history_bytes > 0).then(|| format!(", and {} of history", byte_size(space.history_bytes)));
+            let (live, prefix) = (byte_size(space.live_bytes), escape::name(prefix));
+            format!("{:>10}  {live:>8}  {prefix}*{}", space.keys, history.unwrap_or_default())
         }),
     )
 }

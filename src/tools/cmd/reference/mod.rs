@@ -7,7 +7,9 @@ pub(crate) mod man;
 use std::collections::HashMap;
 
 use super::revisions::{diff, history, undo};
-use super::{backup, check_config, dev, explain, grpc_proxy, inspect, migrate, recover, tcp_proxy, top, verify};
+use super::{
+    backup, check_config, dev, explain, grpc_proxy, inspect, migrate, quota, recover, tcp_proxy, top, usage, verify,
+};
 use crate::args::native::{self, ROOT};
 use crate::args::{Command, help};
 use crate::connect::settings::CLIENT_ROOT;
@@ -19,6 +21,8 @@ const PATHS: &[[&Command; 2]] = &[
     [&ROOT, &check_config::COMMAND],
     [&CLIENT_ROOT, &top::TOP],
     [&CLIENT_ROOT, &explain::EXPLAIN],
+    [&CLIENT_ROOT, &usage::COMMAND],
+    [&CLIENT_ROOT, &quota::GROUP],
     [&CLIENT_ROOT, &history::COMMAND],
     [&CLIENT_ROOT, &diff::COMMAND],
     [&CLIENT_ROOT, &undo::COMMAND],

@@ -277,6 +277,27 @@ impl Authenticator {
         self.authorize(credentials, check).await.map(|_| ())
     }
 
+    /// Requires any authenticated user, and returns the keys that they may read, or `None` for all.
+    ///
+    /// # Errors
+    /// See [`Authenticator::require_user`].
+    pub(crate) async fn readable_keys(&self, credentials: &Credentials) -> Result<Option<auth::RangeSet>, Error> {
+        self.require_user(credentials).await?;
+        let mut readable = None;
+        self.node.store().authorize_with(self.identify(credentials)?.as_ref(), |guard| {
+            readable = guard.readable();
+            Ok(())
+        })?;
+        Ok(readable)
+    }
+
+    /// Returns true if the client may do everything. Unlike [`Authenticator::require_root`], this
+    /// does not wait for a quorum to confirm a denial.
+    pub(crate) fn is_root(&self, credentials: &Credentials) -> bool {
+        let check = |caller: Option<Caller>| self.node.store().auth().load().check_root(caller.as_ref()).is_ok();
+        !self.is_enabled() || self.identify(credentials).is_ok_and(check)
+    }
+
     /// Requires the read access that `permission` checks.
     ///
     /// # Errors

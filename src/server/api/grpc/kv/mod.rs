@@ -12,7 +12,7 @@ use kelson_base::metrics::Op as Kind;
 use kelson_base::proto::etcdserverpb as pb;
 use kelson_store::state::mvcc::range;
 use kelson_store::state::mvcc::txn::has_put;
-use kelson_store::state::{ApplyResult, Command, Response as StateResponse, Store, View};
+use kelson_store::state::{ApplyResult, Authorizer, Command, Response as StateResponse, Store, View, auth};
 use pb::request_op::Request as Op;
 use pb::response_op::Response as OpResponse;
 
@@ -154,7 +154,12 @@ impl Kv {
     ) -> Result<Reply<pb::PutResponse>, Error> {
         let copies = Copies::of_put(self.node.store(), &request);
         let _copy_permit = self.quota.admit_copies(copies).await?;
-        let _permit = self.quota.admit(quota::put_cost(&request) + copies.bytes).await?;
+        let cost = quota::put_cost(&request) + copies.bytes;
+        if !self.quota.has_room(&[&request], cost) {
+            let check = |guard: Authorizer<'_>| guard.check_put(&request);
+            Box::pin(self.admit_when_full(credentials, check, &[&request], cost)).await?;
+        }
+        let _permit = self.quota.admit(cost).await?;
         validate::put(&request)?;
         validate::size(&request, &self.limits)?;
         let ApplyResult { revision, response } = self.access.propose(credentials, Command::Put(request)).await?;
@@ -166,6 +171,18 @@ impl Kv {
         self.inject_lost_response(|| true)?;
         response.message.header = header::at(&self.node, revision);
         Ok(response)
+    }
+
+    /// Decides on puts that exceed a quota. A client without permission learns nothing about the keys.
+    async fn admit_when_full(
+        &self,
+        credentials: &Credentials,
+        check: impl Fn(Authorizer<'_>) -> Result<(), auth::Error> + Send + Sync,
+        puts: &[&pb::PutRequest],
+        cost: u64,
+    ) -> Result<(), Error> {
+        self.access.require_read(credentials, check).await?;
+        self.quota.admit_when_full(puts, cost).await
     }
 
     /// Deletes a range of keys.
@@ -206,13 +223,18 @@ impl Kv {
     ) -> Result<Reply<pb::TxnResponse>, Error> {
         let copies = Copies::of_txn(self.node.store(), &request);
         let _copy_permit = self.quota.admit_copies(copies).await?;
-        let _permit = self.quota.admit(quota::txn_cost(&request) + copies.bytes).await?;
         match validate::txn(&request, &self.limits) {
             // etcd's check misses a deletion without an upper bound, so a source's revision can
             // change a key twice.
             Err(validate::Error::DuplicateKey) if credentials.is_replicator() => {}
             checked => checked?,
         }
+        let (cost, puts) = (quota::txn_cost(&request) + copies.bytes, quota::puts_of(&request));
+        if !self.quota.has_room(&puts, cost) {
+            let check = |guard: Authorizer<'_>| guard.check_txn(&request);
+            Box::pin(self.admit_when_full(credentials, check, &puts, cost)).await?;
+        }
+        let _permit = self.quota.admit(cost).await?;
         let (revision, mut response) = if let Some(serializable) = read_only_mode(&request) {
             let view = self.view(serializable).await?;
             let to_rpc_error = |error| self.access.map_denial(credentials, error);

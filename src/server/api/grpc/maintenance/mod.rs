@@ -11,7 +11,7 @@ use kelson_base::config::go_parse::byte_size;
 use kelson_base::config::{ETCD_VERSION, minor_of};
 use kelson_base::metrics::Mvcc;
 use kelson_base::proto::etcdserverpb as pb;
-use kelson_store::state::{ApplyResult, Command, HashKv, Response as StateResponse};
+use kelson_store::state::{ApplyResult, Command, HashKv, QUOTA_ALARM, Response as StateResponse};
 use prometheus::Histogram;
 use tokio_stream::Stream;
 use tonic::metadata::MetadataValue;
@@ -87,7 +87,15 @@ impl Maintenance {
     pub(crate) async fn alarm(&self, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Error> {
         pb::alarm_request::AlarmAction::try_from(request.action).map_err(|_| Error::UnknownAlarmAction)?;
         let ApplyResult { revision, response } = self.node.propose(Command::Alarm(request)).await?;
-        let StateResponse::Alarm(alarms) = response? else { unreachable!("Alarm yields a list of alarms") };
+        let StateResponse::Alarm(mut alarms) = response? else { unreachable!("Alarm yields a list of alarms") };
+        let pb::AlarmRequest { member_id, alarm, .. } = request;
+        if request.action() == pb::alarm_request::AlarmAction::Deactivate
+            && request.alarm() == pb::AlarmType::Nospace
+            && self.node.store().stored_alarms().contains(&pb::AlarmMember { member_id, alarm: QUOTA_ALARM })
+        {
+            self.node.propose(Command::Alarm(pb::AlarmRequest { alarm: QUOTA_ALARM, ..request })).await?;
+            alarms = vec![pb::AlarmMember { member_id, alarm }];
+        }
         Ok(pb::AlarmResponse { header: header::at(&self.node, revision), alarms })
     }
 

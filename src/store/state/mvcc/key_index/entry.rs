@@ -6,6 +6,7 @@ use kelson_base::proto::{Record, Revision, Version};
 
 use super::leaf::Entry;
 use super::sparse::is_bit_set;
+use super::stats::Space;
 use super::versions::OlderVersions;
 
 impl<'a> Entry<'a> {
@@ -71,9 +72,15 @@ impl<'a> Entry<'a> {
         self.is_live().then(|| self.newest_stored())?
     }
 
-    /// Returns the size of the newest record, or 0 if the key is deleted.
-    pub(crate) fn live_bytes(self) -> u64 {
-        self.live().map_or(0, |version| version.size.into())
+    /// Returns the space that the key's versions take.
+    pub(crate) fn space(self) -> Space {
+        let newest_bytes = self.newest_stored().map_or(0, |version| version.size.into());
+        let history_bytes = self.older().map_or(0, OlderVersions::record_bytes);
+        if self.is_live() {
+            return Space { keys: 1, live_bytes: newest_bytes, history_bytes };
+        }
+        let tombstone_bytes = self.deleted_at().map_or(0, |at| Record::tombstone_size(self.key_len(), at.main) as u64);
+        Space { history_bytes: history_bytes + newest_bytes + tombstone_bytes, ..Space::default() }
     }
 
     /// Returns the version visible at `at_rev`, if the key existed then.

@@ -12,7 +12,7 @@ use super::keys::Keys;
 use super::separators::shortest_separator;
 use super::slices::Slices;
 use super::sparse::{SparseArray, with_gap};
-use super::stats::{Bounds, Stats, StatsDelta};
+use super::stats::{Bounds, Space, Stats, StatsDelta};
 use super::tombstones::Tombstones;
 use super::versions::{Garbage, OlderVersions};
 
@@ -131,9 +131,11 @@ impl Leaf {
     /// Computes the leaf's statistics. The revisions are 0, because they cannot be derived from
     /// the entries.
     pub(crate) fn stats(&self) -> Stats {
+        let Space { keys, live_bytes, history_bytes } = self.iter().map(Entry::space).sum();
         Stats {
-            live: self.live.count_ones().into(),
-            bytes: self.iter().map(Entry::live_bytes).sum(),
+            live: keys,
+            bytes: live_bytes,
+            history_bytes,
             stale: self.iter().filter(|entry| entry.is_stale()).count() as u64,
             ..Stats::default()
         }
@@ -266,13 +268,13 @@ impl Leaf {
 struct EntryStats {
     is_live: bool,
     is_stale: bool,
-    bytes: i64,
+    space: Space,
 }
 
 impl EntryStats {
     /// Returns the current contribution of `entry`.
     fn of(entry: Entry<'_>) -> Self {
-        Self { is_live: entry.is_live(), is_stale: entry.is_stale(), bytes: entry.live_bytes().cast_signed() }
+        Self { is_live: entry.is_live(), is_stale: entry.is_stale(), space: entry.space() }
     }
 }
 
@@ -283,7 +285,8 @@ impl StatsDelta {
         let changed_at = entry.newest_revision().main;
         Self {
             live: i64::from(after.is_live) - i64::from(before.is_live),
-            bytes: after.bytes - before.bytes,
+            bytes: after.space.live_bytes.cast_signed() - before.space.live_bytes.cast_signed(),
+            history_bytes: after.space.history_bytes.cast_signed() - before.space.history_bytes.cast_signed(),
             stale: i64::from(after.is_stale) - i64::from(before.is_stale),
             count_changed_at: if after.is_live == before.is_live { 0 } else { changed_at },
             changed_at,

@@ -25,6 +25,8 @@ mod versions;
 #[cfg(test)]
 mod tests;
 
+use std::cell::Cell;
+use std::convert::Infallible;
 use std::ops::ControlFlow;
 
 use kelson_base::proto::{Revision, Version};
@@ -36,6 +38,7 @@ use stats::{Bounds, Stats};
 
 pub(crate) use leaf::Entry;
 pub(crate) use shared_keys::SharedKeys;
+pub use stats::Space;
 pub(crate) use versions::Garbage;
 
 /// A sentinel main revision that selects the latest state.
@@ -166,17 +169,47 @@ impl KeyIndex {
         self.root.count(bounds).strict_add_signed(-net_created)
     }
 
-    /// Returns the number of live keys in `range` and the total size of their records, using the
-    /// subtree statistics.
-    pub(crate) fn count_and_bytes(&self, range: KeyRange<'_>) -> (u64, u64) {
+    /// Returns the space that all keys take.
+    pub(crate) fn total_space(&self) -> Space {
+        self.root.stats.space()
+    }
+
+    /// Returns the space that the keys in `range` take, in O(log n).
+    pub(crate) fn space(&self, range: KeyRange<'_>) -> Space {
         match range {
-            KeyRange::One(key) => {
-                self.get(key).map_or((0, 0), |entry| (u64::from(entry.is_live()), entry.live_bytes()))
-            }
-            KeyRange::Span { start, end } => {
-                KeyRange::bounds(start, end).map_or((0, 0), |bounds| self.root.count_and_bytes(bounds))
-            }
+            KeyRange::One(key) => self.get(key).map(Entry::space),
+            KeyRange::Span { start, end } => KeyRange::bounds(start, end).map(|bounds| self.root.space(bounds)),
         }
+        .unwrap_or_default()
+    }
+
+    /// Returns the entry at `offset`, if the keys from `start` on are laid out in order with the
+    /// lengths that `weight` gives them. Takes O(log n).
+    pub(crate) fn entry_at(&self, start: &[u8], offset: u64, weight: fn(&Space) -> u64) -> Option<Entry<'_>> {
+        let before = self.root.space(Bounds { lower: None, upper: Some(start) });
+        self.root.entry_at(weight(&before) + offset, weight)
+    }
+
+    /// Returns the entry in `range` that was changed last, among those that `is_wanted` accepts.
+    pub(crate) fn last_changed(&self, range: KeyRange<'_>, is_wanted: impl Fn(Entry<'_>) -> bool) -> Option<Entry<'_>> {
+        let KeyRange::Span { start, end } = range else { return self.scan_first(range).filter(|one| is_wanted(*one)) };
+        let (revision, mut last) = (Cell::new(0), None);
+        // New keys tend to sort last, so a descending scan skips more.
+        let is_older = |stats: &Stats| stats.changed_at <= revision.get();
+        let ControlFlow::<Infallible>::Continue(()) =
+            self.root.scan_reverse(KeyRange::bounds(start, end)?, &is_older, &mut |entry| {
+                if entry.newest_revision().main > revision.get() && is_wanted(entry) {
+                    revision.set(entry.newest_revision().main);
+                    last = Some(entry);
+                }
+                ControlFlow::Continue(())
+            });
+        last
+    }
+
+    /// Returns the first entry in `range`, even if its key has been deleted.
+    pub(crate) fn scan_first(&self, range: KeyRange<'_>) -> Option<Entry<'_>> {
+        self.scan_except(range, |_| false, ControlFlow::Break).break_value()
     }
 
     /// Returns the worst-case cost of [`KeyIndex::count`] at `at_rev`, in read budget steps.

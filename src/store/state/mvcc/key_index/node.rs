@@ -13,7 +13,7 @@ use super::branch::{Branch, merged_branch_max};
 use super::leaf::{Entry, Leaf};
 use super::separators::Separators;
 use super::sparse::mask;
-use super::stats::{Bounds, Stats, StatsDelta};
+use super::stats::{Bounds, Space, Stats, StatsDelta};
 use super::versions::Garbage;
 
 /// A node with its statistics.
@@ -106,20 +106,25 @@ impl Subtree {
         }
     }
 
-    /// Like [`Subtree::count`], but also returns the total size of the keys' records.
-    pub(crate) fn count_and_bytes(&self, bounds: Bounds<'_>) -> (u64, u64) {
+    /// Returns the space that the keys in `bounds` take.
+    pub(crate) fn space(&self, bounds: Bounds<'_>) -> Space {
         if bounds.is_unbounded() {
-            return (self.stats.live, self.stats.bytes);
+            return self.stats.space();
         }
         match &*self.node {
-            Node::Leaf(leaf) => {
-                let positions = leaf.positions_in(bounds);
-                let bytes = leaf.range(positions.clone()).map(Entry::live_bytes).sum();
-                (u64::from((leaf.live & mask(positions)).count_ones()), bytes)
-            }
+            Node::Leaf(leaf) => leaf.range(leaf.positions_in(bounds)).map(Entry::space).sum(),
+            Node::Branch(branch) => branch.children_in(bounds).map(|(child, bounds)| child.space(bounds)).sum(),
+        }
+    }
+
+    /// Returns the entry that covers `offset`, if all entries are laid out in key order with the
+    /// lengths that `weight` gives them.
+    pub(crate) fn entry_at(&self, mut offset: u64, weight: fn(&Space) -> u64) -> Option<Entry<'_>> {
+        let mut covers = |space: Space| offset.checked_sub(weight(&space)).inspect(|rest| offset = *rest).is_none();
+        match &*self.node {
+            Node::Leaf(leaf) => leaf.iter().find(|entry| covers(entry.space())),
             Node::Branch(branch) => {
-                let sums = branch.children_in(bounds).map(|(child, bounds)| child.count_and_bytes(bounds));
-                sums.fold((0, 0), |(keys, bytes), (more_keys, more_bytes)| (keys + more_keys, bytes + more_bytes))
+                branch.children.iter().find(|child| covers(child.stats.space()))?.entry_at(offset, weight)
             }
         }
     }
@@ -353,7 +358,7 @@ impl Subtree {
     #[cfg(test)]
     pub(crate) fn check_invariants(&self, bounds: Bounds<'_>) -> usize {
         let exact = self.node.stats();
-        let counts = |stats: &Stats| (stats.live, stats.bytes, stats.stale);
+        let counts = |stats: &Stats| (stats.space(), stats.stale);
         assert_eq!(counts(&self.stats), counts(&exact), "statistics");
         assert!(
             self.stats.count_changed_at >= exact.count_changed_at,
@@ -378,6 +383,10 @@ impl Subtree {
                     assert!(bounds.upper.is_none_or(|upper| *upper > *entry.key()));
                     let versions: Vec<_> = entry.versions().map(|version| version.revision()).collect();
                     assert!(versions.is_sorted_by(|a, b| a > b), "versions {versions:?}");
+                    assert_eq!(
+                        entry.space().bytes(),
+                        entry.versions().map(|version| u64::from(version.size)).sum::<u64>()
+                    );
                     assert_eq!(entry.is_stale(), versions.len() > 1 || !entry.is_live());
                 }
                 1

@@ -22,12 +22,16 @@ pub(crate) struct OlderVersions {
     /// `None` only if there are no versions.
     newest: Option<Run>,
     full: List<FullRun>,
+    /// The total size of the versions' records.
+    record_bytes: u64,
 }
 
-/// A full run with its oldest revision, so that a search can skip it without decoding.
+/// A full run with its oldest revision and its records' size, so that it is skipped or dropped
+/// without decoding.
 #[derive(Clone, Debug)]
 struct FullRun {
     oldest: Revision,
+    record_bytes: u64,
     run: Run,
 }
 
@@ -51,9 +55,14 @@ impl OlderVersions {
         self.full.bytes() + runs.map(|run| size_of::<[usize; 2]>() + run.slice.len()).sum::<usize>()
     }
 
+    /// Returns the total size of the versions' records.
+    pub(crate) fn record_bytes(&self) -> u64 {
+        self.record_bytes
+    }
+
     /// Adds an encoded version that is newer than all others.
     pub(crate) fn push(&mut self, encoded: &[u8]) {
-        debug_assert!(!encoded.is_empty(), "a run is never empty");
+        self.record_bytes += u64::from(Version::decode(&mut &*encoded).expect("a leaf is well-formed").size);
         if let Some(run) = self.newest.take_if(|run| run.slice.len() >= RUN_BYTES.get()) {
             self.full.push(FullRun::new(run));
         }
@@ -75,6 +84,7 @@ impl OlderVersions {
 
     /// Moves the versions before revision `end` into `garbage`.
     pub(crate) fn remove_before(&mut self, end: Revision, garbage: &mut Garbage) {
+        let truncated_before = garbage.versions.len();
         self.newest = self.newest.as_ref().and_then(|run| garbage.truncate(run, end));
         // Truncate the run that straddles `end`. After that, a run with an old version has no other.
         if let Some((runs, pos)) = self.full.find_newest_mut(|full| full.oldest < end)
@@ -83,15 +93,17 @@ impl OlderVersions {
         {
             runs[pos] = FullRun::new(run);
         }
-        garbage
-            .runs
-            .extend(Some(self.full.remove_old(|full| full.oldest < end, |_| false)).filter(|runs| !runs.is_empty()));
+        let runs = self.full.remove_old(|full| full.oldest < end, |_| false);
+        self.record_bytes -= total_size(garbage.versions[truncated_before..].iter().copied());
+        self.record_bytes -= runs.iter().map(|full| full.record_bytes).sum::<u64>();
+        garbage.runs.extend(Some(runs).filter(|runs| !runs.is_empty()));
     }
 }
 
 impl FullRun {
     fn new(run: Run) -> Self {
-        Self { oldest: decode(&run).last().expect("a run is never empty").revision(), run }
+        let oldest = decode(&run).last().expect("a run is never empty").revision();
+        Self { oldest, record_bytes: total_size(decode(&run)), run }
     }
 }
 
@@ -110,6 +122,10 @@ impl Garbage {
         }
         (!kept.is_empty()).then(|| ThinArc::from_header_and_slice((), &kept))
     }
+}
+
+fn total_size(versions: impl Iterator<Item = Version>) -> u64 {
+    versions.map(|version| u64::from(version.size)).sum()
 }
 
 fn decode(run: &Run) -> impl Iterator<Item = Version> {
