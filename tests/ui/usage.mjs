@@ -80,7 +80,7 @@ test('a restricted user', async (context) => {
       await fetch(`${endpoint}/v3/kv/put`, { method: 'POST', headers: { authorization: token }, body: JSON.stringify({ key: base64('/shop/price') }) });
       assert.match(await page.text('#changes'), /\/shop\/price/);
     });
-    assert.doesNotMatch(await page.text('#keys'), /private|large/);
+    assert.doesNotMatch(await page.text('#keys'), /\/private|\/large/);
   });
 
   await context.test('can select their other ranges, and keeps the prefix over a reload', async () => {

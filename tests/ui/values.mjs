@@ -123,6 +123,7 @@ for (const [key, prefix, spelling] of [
     await choosePrevious('selected');
     await page.shows('.undo pre', spelling);
     const command = await page.text('.undo pre');
+    assert(command.includes(`--endpoints=${endpoint} `), command);
     const env = { PATH: process.env.PATH, HOME: home, KELSON: resolve(kelson) };
     execFileSync('sh', ['-ec', `kelson() { "$KELSON" "$@"; }; ${command}; ${command} --apply`], { env });
     assert.equal((await call('kv/range', { key: base64(key) })).kvs[0].value, base64('good'));
@@ -139,6 +140,18 @@ test('a version whose lease is gone has a reason instead of an undo command', as
   await choosePrevious('selected');
   await page.shows('#detail', /cannot be restored, because its lease \w+ has expired/);
   assert.equal(await page.text('.undo'), '');
+});
+
+test('the undo command names the member even without the member list', async () => {
+  await page.tell('Network.enable');
+  await page.tell('Network.setBlockedURLs', { urls: ['*/member/list'] });
+  try {
+    await openVersions('/unlisted', ['good', 'bad']);
+    await choosePrevious('selected');
+    await page.shows('.undo pre', new RegExp(`--endpoints=${endpoint} `));
+  } finally {
+    await page.tell('Network.setBlockedURLs', { urls: [] });
+  }
 });
 
 test('a version that equals the latest has no undo command', async () => {

@@ -111,7 +111,7 @@ async function undoAdvice({ key, versions, selected }, text) {
   if (!command) return note('A command line cannot name this key, because it contains a NUL byte. Run kelson undo on a shorter prefix.');
   return make('div', { className: 'undo' }, make('h3', {}, 'Restore this version'),
     note(`This command prints a plan for ${namespace ? 'the namespace and its objects' : 'this key only'}. Review the plan, then repeat the command with --apply.`),
-    advertisedUrl()?.startsWith('https:') ? note('Add your TLS flags, such as --cacert.') : null,
+    advertisedUrl().startsWith('https:') ? note('Add your TLS flags, such as --cacert.') : null,
     make('pre', {}, command));
 }
 

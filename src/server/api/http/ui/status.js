@@ -299,8 +299,8 @@ function failureTolerance() {
   return known.leader ? Math.max(spare, 0) : -1;
 }
 
-/** The client URL of the member that is shown, for commands. */
-export const advertisedUrl = () => servingMember()?.clientURLs?.[0];
+/** The client URL of the member that is shown, for commands. Without one, a command would go to the default endpoint. */
+export const advertisedUrl = () => servingMember()?.clientURLs?.[0] ?? (here() || location.origin);
 
 /** A member's uptime and free disk space, or the start of its outage. */
 function resourcesOf(member) {
