@@ -222,8 +222,8 @@ export function mapIn(place, rows) {
     const facts = [bytes(tile.bytes), tile.rate > 0 && `${count(tile.rate)} writes/s`].filter(Boolean);
     const { name } = tile;
     const button = make('button', { type: 'button', title: `${shorten(name)}\n${facts.join(' · ')}`, className: 'tile', 'aria-label': `${name}: ${facts.join(', ')}` });
-    // Where there is little room the last part of the name says most.
-    if (tile.wide > 50 && tile.high > 24) button.append(make('b', {}, name.length * 8 + 14 < tile.wide ? name : name.replace(/^.+(?=\/.)/, '…')));
+    // Where there is little room the first segment, such as /registry, says least.
+    if (tile.wide > 50 && tile.high > 24) button.append(make('b', {}, name.length * 8 + 14 < tile.wide ? name : name.replace(/^\/?[^/]+(?=\/.)/, '…')));
     if (tile.wide > 70 && tile.high > 50) button.append(make('span', {}, tile.wide > 170 ? facts.join(' · ') : facts[0]));
     Object.assign(button.style, { left: `${tile.left}px`, top: `${tile.top}px`, width: `${tile.wide - 3}px`, height: `${tile.high - 3}px` });
     button.style.setProperty('--heat', `${Math.round((Math.log1p(tile.rate) / Math.log1p(most)) * 55)}%`);
