@@ -23,7 +23,7 @@ use crate::api::grpc::authn::{Authenticator, Credentials};
 use crate::api::grpc::peer::HealthSource;
 use crate::api::http::Query;
 use crate::api::middleware::conn_stats::ConnStats;
-use crate::api::{client_load, gateway, http, member_health, render};
+use crate::api::{gateway, http, member_health, render};
 use crate::diagnosis;
 use crate::maintenance::usage::{self, PrefixUsage, UsageMeter};
 
@@ -203,7 +203,7 @@ impl AdminEndpoints {
     async fn client_load(&self, credentials: &Credentials) -> Result<String, HttpError> {
         self.require_root(credentials).await?;
         let _slot = self.health_slots.try_acquire().map_err(|_| BUSY)?;
-        Ok(format!("{:#}\n", client_load::of_cluster(self.authn.node(), &self.local_health).await))
+        Ok(format!("{:#}\n", member_health::cluster_load(self.authn.node(), &self.local_health).await))
     }
 
     /// Returns the usage of the keys that the caller may read. The parameters are `prefix`, `depth`

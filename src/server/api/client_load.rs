@@ -1,21 +1,18 @@
-//! The body of `/debug/load`: the busiest clients and the slowest calls of all members, which are
-//! fetched over the peer connections.
+//! The body of `/debug/load`: the busiest clients and the slowest calls of all members.
+//! `member_health` fetches them over the peer connections.
 
 use std::sync::Arc;
 
-use futures_util::future::join_all;
 use kelson_base::blocking::Pool;
 use kelson_base::metrics::code_name;
-use kelson_base::proto::peer::HealthRequest;
+use kelson_base::proto::etcdserverpb::Member;
+use kelson_base::proto::peer::HealthResponse;
 use serde_json::{Value, json};
 
 use super::grpc::authn::Authenticator;
-use super::grpc::peer::HealthSource;
-use super::member_health;
 use super::middleware::conn_stats::{CLIENTS_MAX, ConnStats, weight};
 use super::middleware::slow_log::SlowLog;
 use super::router::format_remote_addr;
-use crate::raft::Node;
 
 /// Maximum requests queued for a scan of the connections.
 const QUEUED_SCANS_MAX: usize = 8;
@@ -65,10 +62,8 @@ impl LocalLoad {
     }
 }
 
-/// Merges the reports of all members. `missing` names those that gave none.
-pub(crate) async fn of_cluster(node: &Node, local: &HealthSource) -> Value {
-    let (members, request) = (node.members(), HealthRequest { wants_load: true, ..Default::default() });
-    let responses = join_all(members.iter().map(|member| member_health::fetch(node, local, member.id, request))).await;
+/// Merges the reports of `members`. `missing` names those that gave none.
+pub(crate) fn merge(members: &[Member], responses: Vec<Result<HealthResponse, String>>) -> Value {
     let (mut clients, mut slowest, mut missing) = (Vec::new(), Vec::new(), Vec::new());
     for (member, response) in members.iter().zip(responses) {
         let name = if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() };

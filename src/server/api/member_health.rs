@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::OptionFuture;
+use futures_util::future::{OptionFuture, join_all};
 use kelson_base::metrics::Metrics;
 use kelson_base::proto::peer::{HealthRequest, HealthResponse};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::client_load::LocalLoad;
+use super::client_load::{self, LocalLoad};
 use super::debug_report::Reporter;
 use super::grpc::maintenance::Maintenance;
 use super::grpc::peer::HealthSource;
@@ -49,7 +49,7 @@ pub(crate) fn source(
 ) -> HealthSource {
     Arc::new(move |request: HealthRequest| {
         if request.wants_load {
-            client_load(load.clone()).boxed()
+            local_load(load.clone()).boxed()
         } else if request.wants_diagnostics {
             diagnostics(maintenance.clone(), probe.clone(), node.clone(), reporter.clone()).boxed()
         } else {
@@ -90,7 +90,7 @@ async fn diagnostics(
     }
 }
 
-async fn client_load(load: Option<Arc<LocalLoad>>) -> HealthResponse {
+async fn local_load(load: Option<Arc<LocalLoad>>) -> HealthResponse {
     let json = OptionFuture::from(load.as_deref().map(LocalLoad::to_json)).await.flatten();
     HealthResponse { load: json.map(|json| json.to_string()).unwrap_or_default(), ..Default::default() }
 }
@@ -124,6 +124,12 @@ pub(crate) async fn describe(node: &Node, local: &HealthSource, id: u64) -> Opti
     node.members().iter().find(|member| member.id == id)?;
     let health = fetch(node, local, id, HealthRequest::default()).await;
     Some(health.map_or_else(|problem| json!({ "status": null, "problem": problem, "metrics": null }), to_json))
+}
+
+/// Returns the load on all members.
+pub(crate) async fn cluster_load(node: &Node, local: &HealthSource) -> Value {
+    let (members, request) = (node.members(), HealthRequest { wants_load: true, ..Default::default() });
+    client_load::merge(&members, join_all(members.iter().map(|member| fetch(node, local, member.id, request))).await)
 }
 
 /// Sends `request` to the member `id`, which may be this one.

@@ -11,7 +11,7 @@ use kelson_base::escape;
 use kelson_base::proto::prefix_end;
 use kelson_base::proto::quota::QuotaStatus;
 use kelson_store::state::auth::RangeSet;
-use kelson_store::state::usage::{Breakdown, Grouping, Name, Query, Usage};
+use kelson_store::state::usage::{Grouping, Name, Query, Usage};
 use kelson_store::state::{Space, Store};
 use parking_lot::Mutex;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -77,7 +77,7 @@ pub struct Row {
     pub is_prefix: bool,
     /// The Kubernetes field manager that wrote last, if the value can be read.
     pub manager: Option<String>,
-    /// The watches on this member whose range starts here.
+    /// The watches on this member that cover any of these keys.
     pub watchers: u64,
     /// The row's usage.
     #[serde(flatten)]
@@ -130,7 +130,7 @@ impl Figures {
 impl Row {
     /// Returns the name for a terminal. A prefix ends with an asterisk.
     pub fn name(&self) -> String {
-        escape::name(&self.key.0) + if self.is_prefix { "*" } else { "" }
+        escape::text(&self.key.0) + if self.is_prefix { "*" } else { "" }
     }
 }
 
@@ -202,15 +202,20 @@ impl UsageMeter {
         };
         let query = Query { prefix, readable, grouping, after_revision, rows_max, visits_max: VISITS_MAX };
         let breakdown = view.usage(&query);
-        let watchers = self.watchers(&query, &breakdown);
         let row = |(name, usage): (&Name, &Usage)| {
             let record = view.last_record(&query, &breakdown, name);
             let mut manager = record.and_then(|record| Metadata::of(record.value())?.last_manager());
             manager.iter_mut().for_each(|manager| escape::truncate(manager, MANAGER_BYTES_MAX));
-            let watchers = watchers.get(&Some(name)).copied().unwrap_or(0);
-            Row { key: Key(name.bytes.clone()), is_prefix: !name.is_key, manager, watchers, figures: figures(*usage) }
+            Row {
+                key: Key(name.bytes.clone()),
+                is_prefix: !name.is_key,
+                manager,
+                watchers: 0,
+                figures: figures(*usage),
+            }
         };
         let mut rows: Vec<_> = breakdown.rows.iter().map(row).collect();
+        self.count_watchers(&mut rows, readable);
         rows.sort_by_key(|row| std::cmp::Reverse(row.figures.bytes()));
         let ranges = |readable: &RangeSet| {
             let spans = readable.spans().iter().take(RANGES_MAX);
@@ -243,7 +248,11 @@ impl UsageMeter {
             visits_max: VISITS_MAX,
         };
         let breakdown = view.usage(&query);
-        let watchers = self.watchers(&query, &breakdown);
+        let mut watchers = BTreeMap::<_, u64>::new();
+        let count = |(start, _): (&[u8], &[u8]), streams| {
+            *watchers.entry(breakdown.row_of(start)).or_default() += streams as u64
+        };
+        self.node.hub().for_each_range(count);
         let rows = breakdown.rows.iter().map(|(name, usage)| (Some(name), usage)).chain([(None, &breakdown.other)]);
         let mut prefixes = Vec::from_iter(rows.map(|(row, usage)| {
             let name = row.map_or(&[][..], |row| &row.bytes[..row.bytes.len() - 1]).to_vec();
@@ -256,15 +265,19 @@ impl UsageMeter {
         prefixes
     }
 
-    /// Counts the watched ranges by the row in which they start.
-    fn watchers<'a>(&self, query: &Query<'_>, breakdown: &'a Breakdown) -> BTreeMap<Option<&'a Name>, u64> {
-        let mut counts = BTreeMap::new();
-        self.node.hub().for_each_range(|start, watchers| {
-            if query.readable.is_none_or(|readable| readable.covers(start, &[])) {
-                *counts.entry(breakdown.row_of(start)).or_default() += watchers as u64;
+    /// Adds each watched range that starts at a `readable` key to the rows that it overlaps.
+    fn count_watchers(&self, rows: &mut [Row], readable: Option<&RangeSet>) {
+        self.node.hub().for_each_range(|(start, end), watchers| {
+            if readable.is_some_and(|readable| !readable.covers(start, &[])) {
+                return;
+            }
+            for Row { key: Key(key), is_prefix, watchers: count, .. } in &mut *rows {
+                let starts_inside = if *is_prefix { start.starts_with(key) } else { start == *key };
+                if starts_inside || *start < **key && (end == b"\0" || **key < *end) {
+                    *count += watchers as u64;
+                }
             }
         });
-        counts
     }
 }
 

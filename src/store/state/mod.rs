@@ -18,7 +18,6 @@ pub mod store;
 mod alarm;
 mod apply;
 mod lease;
-mod prefix_quota;
 
 #[cfg(test)]
 mod tests;
@@ -42,10 +41,10 @@ pub use mvcc::usage;
 pub use mvcc::view::{Page, View};
 pub use mvcc::write_txn::OpCounts;
 pub use permission::Authorizer;
-pub use prefix_quota::PREFIX_QUOTAS_MAX;
 pub(crate) use store::export::{Export, Exportable};
 pub(crate) use store::flush::Unflushed;
 pub use store::hold::{Eviction, Hold};
 pub use store::memory_usage::MemoryUsage;
+pub use store::prefix_quota::PREFIX_QUOTAS_MAX;
 pub use store::scan::Scan;
 pub use store::{CompactedAt, Fill, Store};

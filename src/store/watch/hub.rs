@@ -327,9 +327,9 @@ impl Hub {
         self.counters.events_sent.load(Ordering::Relaxed)
     }
 
-    /// Calls `visit` with the start key and stream count of every watched range. Releases the
-    /// registry periodically, so that the writer can proceed.
-    pub fn for_each_range(&self, mut visit: impl FnMut(&[u8], usize)) {
+    /// Calls `visit` with the `key`, `range_end` and stream count of every watched range. Releases
+    /// the registry periodically, so that the writer can proceed.
+    pub fn for_each_range(&self, mut visit: impl FnMut((&[u8], &[u8]), usize)) {
         let mut from = 0;
         loop {
             let chunk: Vec<(triomphe::Arc<Group>, usize)> = {
@@ -342,7 +342,7 @@ impl Hub {
                 let groups = keys.filter_map(|group_key| registry.groups.get(group_key));
                 groups.map(|entry| (entry.group.clone(), entry.group.subscriber_count())).collect()
             };
-            chunk.iter().for_each(|(group, subscribers)| visit(group.range.to_request().0, *subscribers));
+            chunk.iter().for_each(|(group, subscribers)| visit(group.range.to_request(), *subscribers));
         }
     }
 

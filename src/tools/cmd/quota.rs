@@ -100,7 +100,7 @@ fn show(matches: &Matches, quotas: Vec<QuotaStatus>) -> Result<(), ExitError> {
     let rows = Vec::from_iter(quotas.iter().map(|quota| {
         let [limit, live, history] = [quota.quota_bytes, quota.live_bytes, quota.history_bytes].map(byte_size);
         let percent = (quota.live_bytes + quota.history_bytes) as f64 * 100.0 / quota.quota_bytes as f64;
-        vec![escape::name(&quota.prefix), limit, live, history, format!("{percent:.0}%")]
+        vec![escape::text(&quota.prefix), limit, live, history, format!("{percent:.0}%")]
     }));
     print(compact_table(&["prefix", "quota", "live", "history", "used"], &rows, terminal::output_width()))
 }

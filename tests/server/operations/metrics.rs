@@ -346,8 +346,8 @@ async fn size_in_use_reaches_quota_and_drops_after_compaction() {
     };
     let refusal = loop {
         let put = |key: u8| {
-            // Use incompressible values.
-            let mut value = vec![0; 1000];
+            // Use incompressible values that are too large for a renewal.
+            let mut value = vec![0; 5000];
             getrandom::fill(&mut value).unwrap();
             op(pb::request_op::Request::RequestPut(pb::PutRequest {
                 key: vec![key].into(),
@@ -355,7 +355,7 @@ async fn size_in_use_reaches_quota_and_drops_after_compaction() {
                 ..Default::default()
             }))
         };
-        if let Err(refusal) = member.kv().txn(unconditional_txn((0..64).map(put).collect())).await {
+        if let Err(refusal) = member.kv().txn(unconditional_txn((0..16).map(put).collect())).await {
             break refusal;
         }
     };

@@ -170,7 +170,7 @@ fn diagnose(
     let mut findings = Findings::default();
     let is_quorum_lost = check_availability(cluster, vantage, &mut findings);
     check_repairs(cluster, is_quorum_lost, &mut findings);
-    check_alarms(cluster, reports, &mut findings);
+    check_alarms(cluster, reports, is_quorum_lost, &mut findings);
     space::check_usage(cluster, reports, &mut findings);
     check_replica(cluster, &mut findings);
     check_versions(cluster, &mut findings);
@@ -210,13 +210,20 @@ fn check_repairs(cluster: &Cluster, is_quorum_lost: bool, findings: &mut Finding
     }
 }
 
-fn check_alarms(cluster: &Cluster, reports: &BTreeMap<String, MemberReport>, findings: &mut Findings) {
+fn check_alarms(
+    cluster: &Cluster,
+    reports: &BTreeMap<String, MemberReport>,
+    is_quorum_lost: bool,
+    findings: &mut Findings,
+) {
+    let first = findings.0.len();
     for alarm in cluster.alarms() {
         let advice = match alarm.starts_with("CORRUPT") {
             _ if alarm == FROZEN => {
                 "The cluster rejects writes, and its data is intact. Clients belong on the migration's other \
                  cluster. If that one has taken no writes, go back with: kelson migrate --from URLS --unfreeze"
             }
+            true if is_quorum_lost => "Bring the quorum back first, and keep every member's files",
             true => {
                 "The member's data differs from its peers'. Stop it, remove it from the cluster, and add it again \
                  with an empty data directory. Then: kelson ctl alarm disarm"
@@ -227,7 +234,10 @@ fn check_alarms(cluster: &Cluster, reports: &BTreeMap<String, MemberReport>, fin
                 &space::nospace_advice(alarmed, reports)
             }
         };
-        findings.problem(format!("alarm {alarm}"), advice);
+        match (findings.0[first..].iter_mut().find(|found| found.advice == advice), alarm.split_once(" on ")) {
+            (Some(same), Some((_, member))) => same.summary += &format!(", {member}"),
+            _ => findings.problem(format!("alarm {alarm}"), advice),
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kelson_base::config::go_parse::{byte_size, go_duration};
 use kelson_base::escape;
-use kelson_base::printable::shell_quote;
+use kelson_base::printable::{shell_quote, shorten};
 
 use super::{Findings, MemberReport, USAGE_RATIO_MAX};
 use crate::diagnosis::cluster::{Cluster, MemberStatus, Sample, is_etcd, quota_usage};
@@ -19,6 +19,8 @@ const FRAGMENTED_BYTES_MIN: f64 = 100e6;
 const HISTORY_REVISIONS_MAX: f64 = 5e6;
 /// A store that fills up sooner is reported. Kubernetes keeps up to ten minutes of history.
 const FULL_SOON_SECONDS: f64 = 30.0 * 60.0;
+/// Longer keys are shortened.
+const KEY_CHARS_MAX: usize = 300;
 /// The most prefix quotas that are reported.
 const QUOTAS_MAX: usize = 10;
 
@@ -109,7 +111,7 @@ pub(super) fn check_usage(cluster: &Cluster, reports: &BTreeMap<String, MemberRe
         .filter(|quota| is_nearly_full(quota.live_bytes + quota.history_bytes, quota.quota_bytes))
         .take(QUOTAS_MAX)
     {
-        let prefix = escape::name(&quota.key.0);
+        let prefix = escape::text(&quota.key.0);
         let [used, limit] = [quota.live_bytes + quota.history_bytes, quota.quota_bytes].map(byte_size);
         let (remedy, argument) = (remedy(quota.live_bytes, quota.history_bytes), shell_quote(&prefix));
         findings.problem(
@@ -139,7 +141,7 @@ fn check_cause(usage: &Report, has_alarm: bool, findings: &mut Findings) {
         findings.problem(
             format!(
                 "the largest part of the {used} in use is {}: {live} live and {history} of history{}",
-                row.name(),
+                shorten(&row.name(), KEY_CHARS_MAX),
                 writer(row.manager.as_ref())
             ),
             format!("{}. {DETAILS}", remedy(figures.live_bytes, figures.history_bytes)),
@@ -156,7 +158,11 @@ fn check_cause(usage: &Report, has_alarm: bool, findings: &mut Findings) {
         let time = go_duration(Duration::from_secs(seconds as u64));
         findings.hint(
             format!("at {}/s, the store is full in {time} unless a compaction frees space", byte_size(rate as u64)),
-            format!("Most is written to {}{}. {DETAILS}", row.name(), writer(row.manager.as_ref())),
+            format!(
+                "Most is written to {}{}. {DETAILS}",
+                shorten(&row.name(), KEY_CHARS_MAX),
+                writer(row.manager.as_ref())
+            ),
         );
     }
 }

@@ -17,6 +17,7 @@ pub mod flush;
 pub mod hold;
 pub mod lease_keys;
 pub mod memory_usage;
+pub mod prefix_quota;
 pub mod restore;
 pub mod scan;
 pub mod unload;
@@ -28,6 +29,7 @@ use kelson_base::member_scope;
 use kelson_base::proto::etcdserverpb as pb;
 use parking_lot::{Mutex, RwLock};
 
+use self::prefix_quota::PrefixQuotas;
 use super::mvcc::compaction_cursor::CompactionCursor;
 use super::mvcc::event::SharedBatch;
 use super::mvcc::history::{self, ReadLimits};
@@ -43,7 +45,6 @@ use crate::state::lease::{LeaseInfo, Leases};
 use crate::state::meta::{FORMAT, Meta};
 use crate::state::mvcc::records::Records;
 use crate::state::permission;
-use crate::state::prefix_quota::PrefixQuotas;
 
 /// The requested history has been compacted. Holds the compacted revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

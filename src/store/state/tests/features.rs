@@ -539,8 +539,8 @@ fn restore_ignores_newer_records_and_rejects_invalid_ones() {
 
 #[test]
 fn meta_with_unknown_format_or_invalid_revision_is_rejected() {
-    let other = Meta { format: 4, ..Store::new().meta() };
-    assert!(matches!(Meta::decode(&other.encode()), Err(MetaError::Format(4))));
+    let other = Meta { format: 5, ..Store::new().meta() };
+    assert!(matches!(Meta::decode(&other.encode()), Err(MetaError::Format(5))));
     assert!(matches!(Meta::decode(b"\xff"), Err(MetaError::Bytes(_))));
     // Restoring `i64::MAX` would make the next write overflow the revision.
     for (revision, compact_revision) in [(i64::MAX, 0), (meta::REVISION_MAX + 1, 0), (-1, 0), (5, 6), (5, -1)] {

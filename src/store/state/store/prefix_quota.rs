@@ -10,8 +10,8 @@ use bytes::Bytes;
 use kelson_base::proto::prefix_end;
 use kelson_base::proto::quota::{PrefixQuota, QuotaStatus};
 
-use super::mvcc::key_index::{KeyIndex, KeyRange, Space};
-use super::store::Store;
+use super::Store;
+use crate::state::mvcc::key_index::{KeyIndex, KeyRange, Space};
 
 /// The most prefixes that can have a quota. Changing it needs a new entry format.
 pub const PREFIX_QUOTAS_MAX: usize = 4096;
