@@ -418,6 +418,8 @@ impl SnapshotHeader {
             let reason = format!("revision {revision} is out of range");
             return Err(Error::Records { file: source.file.clone(), reason });
         }
+        let prefix_quotas = kelson_store::persist::snapshot::bbolt::prefix_quotas(file)
+            .map_err(|error| Error::Records { file: source.file.clone(), reason: error.to_string() })?;
         let leases = file.leases()?.into_iter();
         let etcd_snapshot::Auth { enabled, revision: auth_revision, users, roles } = file.auth()?;
         let users = users.into_iter().map(|user| UserMeta { user: Some(user), since: 0 }).collect();
@@ -435,7 +437,7 @@ impl SnapshotHeader {
             // A pending downgrade also belongs to the old cluster.
             downgrade: None,
             is_replica: false,
-            prefix_quotas: Vec::new(),
+            prefix_quotas,
         };
         if file_meta.term.max(file_meta.consistent_index) > INDEX_MAX {
             let reason = format!("entry {} of term {} is out of range", file_meta.consistent_index, file_meta.term);

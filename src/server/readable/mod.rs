@@ -72,6 +72,11 @@ pub fn is_secret(key: &[u8], value: &[u8]) -> bool {
     may_be_secret(key, value, decode(value).as_ref())
 }
 
+/// Returns the kind of an object in protobuf.
+pub(crate) fn kind(value: &[u8]) -> Option<String> {
+    Some(Envelope::parse(value)?.kind)
+}
+
 /// Returns a unified diff without a file header, or an empty string if the texts are equal.
 pub fn diff_lines(before: &str, after: &str) -> String {
     let diff = similar::TextDiff::configure().timeout(DIFF_TIMEOUT).diff_lines(before, after);

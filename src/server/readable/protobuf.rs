@@ -18,7 +18,7 @@ const ANY_KIND: &str = "meta.k8s.io/v1.PartialObjectMetadata";
 /// A stored value: [`MAGIC`], then apimachinery's `runtime.Unknown` with the type and the object.
 pub(crate) struct Envelope<'a> {
     api_version: String,
-    kind: String,
+    pub kind: String,
     rest: &'a [u8],
 }
 

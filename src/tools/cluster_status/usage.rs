@@ -22,7 +22,9 @@ pub(crate) async fn fetch(client: &Client, prefix: &str, depth: u64, limit: u64)
     let response = response.map_err(|error| format!("{PATH}: {error}; use an endpoint that serves HTTP"))?;
     match response.status() {
         http::StatusCode::OK => serde_json::from_slice(response.body()).map_err(|error| format!("{PATH}: {error}")),
-        http::StatusCode::NOT_FOUND => Err(format!("the endpoint has no {PATH}: it needs kelson 0.4 or later")),
+        http::StatusCode::NOT_FOUND => {
+            Err(format!("the endpoint has no {PATH}: give the address of a member that runs kelson 0.4 or later"))
+        }
         _ => Err(printable(String::from_utf8_lossy(response.body()).trim(), MESSAGE_CHARS_MAX)),
     }
 }

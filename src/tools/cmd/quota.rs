@@ -50,7 +50,10 @@ const LIST: Command = Command {
 };
 
 async fn set(matches: Matches) -> Result<(), ExitError> {
-    let [_, size] = matches.exact_args("expected a prefix and a size")?;
+    let [text, size] = matches.exact_args("expected a prefix and a size")?;
+    if text.ends_with('*') {
+        return Err(ExitError::args("a prefix is no pattern: omit the *"));
+    }
     let bytes = parse_bytes(&size).map_err(|error| ExitError::args(format!("invalid size: {error}")))?;
     if bytes == 0 {
         return Err(ExitError::args("the size must not be 0; to remove a quota, use kelson quota remove"));

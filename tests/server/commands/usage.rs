@@ -60,7 +60,7 @@ async fn full_store_names_the_cause_and_recovers_without_the_member_that_raised_
     let first = usage.lines().nth(1).unwrap();
     assert!(first.starts_with("/registry/configmaps/argo/state ") && first.ends_with("argo"), "{usage}");
     let (explanation, _) = run_kelson("explain", &members[0].client_url, &["--time=10ms"]);
-    assert!(explanation.contains("in use is /registry/configmaps/argo/state: 50 kB live"), "{explanation}");
+    assert!(explanation.contains("of history is /registry/configmaps/argo/state: 50 kB live"), "{explanation}");
     assert!(explanation.contains("alarm NOSPACE on a") && !explanation.contains("Delete"), "{explanation}");
 
     members[0].kill();
@@ -90,7 +90,13 @@ async fn full_prefix_alone_is_refused_also_after_a_failover_and_a_restart() {
     for prefix in ["/a/", "/b/"] {
         assert!(quota(&members[first], &["set", prefix, "20KiB"]).1);
     }
-    for args in [&["set", "", "1MiB"][..], &["set", "/c/", "0"], &["set", "/c/", "big"], &["remove", "/c/"]] {
+    for args in [
+        &["set", "", "1MiB"][..],
+        &["set", "/c/", "0"],
+        &["set", "/c/*", "1MiB"],
+        &["set", "/c/", "big"],
+        &["remove", "/c/"],
+    ] {
         assert!(!quota(&members[first], args).1, "{args:?}");
     }
     let value = "v".repeat(1000);
@@ -116,6 +122,14 @@ async fn full_prefix_alone_is_refused_also_after_a_failover_and_a_restart() {
     assert_eq!(write(restarted, "/a/new", &value).await.unwrap_err().code(), Code::ResourceExhausted);
     until("a larger quota", async || quota(restarted, &["set", "/a/", "1MiB"]).1).await;
     write(restarted, "/a/new", &value).await.unwrap();
+
+    let [file, data] = ["a.db", "restored"].map(|name| directory.path().join(name).display().to_string());
+    succeed("ctl", restarted, &["snapshot", "save", &file]);
+    let restore =
+        std::process::Command::new(KELSON).args(["utl", "snapshot", "restore", &file, "--data-dir", &data]).output();
+    assert!(restore.unwrap().status.success());
+    let restored = Member::on_data_dir(KELSON, &data).started().await;
+    assert!(quota(&restored, &["list"]).0.contains("/b/"));
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use kelson_base::printable::{shell_quote, shorten};
 
 use super::{Findings, MemberReport, USAGE_RATIO_MAX};
 use crate::diagnosis::cluster::{Cluster, MemberStatus, Sample, is_etcd, quota_usage};
-use crate::maintenance::usage::{Report, Row};
+use crate::maintenance::usage::{Figures, Report, Row};
 
 /// Twice the default disk reserve. With less free space, a NOSPACE alarm is attributed to the disk.
 pub(super) const LOW_DISK_BYTES: u64 = 128 << 20;
@@ -29,9 +29,14 @@ const COMPACT: &str = "History takes the space, and only a compaction frees it. 
 const DELETE: &str = "Live keys take the space. Delete those that are not needed, and compact";
 const FIND_CAUSE: &str = "Compact the history first: kelson ctl compaction REVISION";
 
+/// Returns true if a compaction alone would make a full store comfortable.
+fn is_history_the_cause(live_bytes: u64, history_bytes: u64) -> bool {
+    !is_nearly_full(live_bytes, live_bytes + history_bytes)
+}
+
 /// Returns the way to free space that is divided in this way.
 fn remedy(live_bytes: u64, history_bytes: u64) -> &'static str {
-    if history_bytes >= live_bytes { COMPACT } else { DELETE }
+    if is_history_the_cause(live_bytes, history_bytes) { COMPACT } else { DELETE }
 }
 
 /// Returns the way to free a member's space. etcd does not report how much of it is history.
@@ -134,17 +139,21 @@ fn check_cause(usage: &Report, has_alarm: bool, findings: &mut Findings) {
         manager.map(|manager| format!(", last written by {}", escape::name(manager))).unwrap_or_default()
     };
     let is_short = has_alarm || is_nearly_full(used, quota);
-    if let Some(row) = usage.rows.first().filter(|_| is_short) {
-        let [live, history, used] = [row.figures.live_bytes, row.figures.history_bytes, used].map(byte_size);
-        // Deleting the largest live keys does not help if history takes most of the space.
-        let figures = if usage.total.history_bytes >= usage.total.live_bytes { usage.total } else { row.figures };
+    let Figures { live_bytes, history_bytes, .. } = usage.total;
+    let is_history = is_history_the_cause(live_bytes, history_bytes);
+    let part = |figures: &Figures| if is_history { figures.history_bytes } else { figures.live_bytes };
+    let largest = usage.rows.iter().max_by_key(|row| part(&row.figures));
+    if let Some(row) = largest.filter(|row| is_short && part(&row.figures) > part(&usage.other)) {
+        let [live, history, total] =
+            [row.figures.live_bytes, row.figures.history_bytes, part(&usage.total)].map(byte_size);
         findings.problem(
             format!(
-                "the largest part of the {used} in use is {}: {live} live and {history} of history{}",
+                "the largest part of the {total} of {} is {}: {live} live and {history} of history{}",
+                if is_history { "history" } else { "live keys" },
                 shorten(&row.name(), KEY_CHARS_MAX),
                 writer(row.manager.as_ref())
             ),
-            format!("{}. {DETAILS}", remedy(figures.live_bytes, figures.history_bytes)),
+            format!("{}. {DETAILS}", remedy(live_bytes, history_bytes)),
         );
     }
     let rate = usage.total.written_bytes_per_second;

@@ -129,7 +129,7 @@ fn cause_is_named_and_deleting_is_advised_only_for_live_keys() {
     let history = text(100, 800);
     assert!(history.contains("is /hot: 100 B live and 800 B of history, last written by argo"), "{history}");
     assert!(history.contains("is full in 50s") && !history.to_lowercase().contains("delete"), "{history}");
-    assert!(text(800, 100).contains("Delete those"));
+    assert!(!text(550, 350).contains("Delete") && text(800, 100).contains("Delete those"));
 }
 
 #[test]

@@ -232,6 +232,17 @@ pub fn read_kelson_bucket(reader: &SnapshotReader) -> io::Result<(AppliedState, 
     applied_state.zip(meta).ok_or_else(|| reader.corrupt("not written by kelson; use `kelson snapshot restore`").into())
 }
 
+/// Reads the prefix quotas of a file. etcd has none, but leaves kelson's bucket as it is.
+///
+/// # Errors
+/// Fails if kelson's bucket is unreadable.
+pub fn prefix_quotas(reader: &SnapshotReader) -> io::Result<Vec<kelson_base::proto::quota::PrefixQuota>> {
+    match reader.bucket(Bucket::Kelson)? {
+        Some(_) => Ok(read_kelson_bucket(reader)?.1.prefix_quotas),
+        None => Ok(Vec::new()),
+    }
+}
+
 /// A snapshot to be streamed to clients, without the trailing hash.
 pub struct ClientSnapshot {
     /// Total size of the stream.

@@ -18,6 +18,8 @@ use crate::state::auth::RangeSet;
 
 /// The number of points per measure. [`Grouping::Causes`] reports shares down to one in this many.
 const POINTS: u64 = 100;
+/// The threshold of [`Grouping::Causes`] rises up to this share, until the rows are few enough.
+const SHARE_MIN_MAX: f64 = 0.5;
 /// Deeper path segments do not start a prefix of their own.
 const SEGMENTS_MAX: usize = 16;
 /// A longer prefix or key has no row of its own. That bounds the memory of a report.
@@ -82,6 +84,7 @@ pub struct Breakdown {
     pub rows: BTreeMap<Name, Usage>,
     /// The usage that no row has.
     pub other: Usage,
+    prefix_len: usize,
 }
 
 impl Usage {
@@ -118,7 +121,7 @@ impl Name {
 impl Breakdown {
     /// Returns the row that counts `key`.
     pub fn row_of(&self, key: &[u8]) -> Option<&Name> {
-        names_of(key, 0).rev().find_map(|name| Some(self.rows.get_key_value(&name)?.0))
+        names_of(key, self.prefix_len).rev().find_map(|name| Some(self.rows.get_key_value(&name)?.0))
     }
 }
 
@@ -192,19 +195,22 @@ impl View {
             self.sample_space(&spans, weight(&total.space), weight, &mut add);
         }
         self.sample_writes(query, &spans, total.writes, &mut add);
-        let share_min = match query.grouping {
-            Grouping::Causes => 1.0 / POINTS as f64,
-            Grouping::Depth(_) | Grouping::Directories(_) => {
-                self.list_groups(query, &spans, &mut add);
-                f64::MIN_POSITIVE
+        self.list_groups(query, &spans, &mut add);
+        let with_share = |share_min: f64| Vec::from_iter(attribute(&all, |_, own| own.share_of(&total) >= share_min).0);
+        let mut notable = match query.grouping {
+            // A higher threshold merges many small rows into their prefix, which cutting would lose.
+            Grouping::Causes => {
+                let thresholds = std::iter::successors(Some(1.0 / POINTS as f64), |share| Some(share * 1.25));
+                let mut fitting = thresholds.take_while(|share| *share < SHARE_MIN_MAX).map(with_share);
+                fitting.find(|rows| rows.len() <= query.rows_max).unwrap_or_else(|| with_share(SHARE_MIN_MAX))
             }
+            Grouping::Depth(_) | Grouping::Directories(_) => with_share(f64::MIN_POSITIVE),
         };
-        let mut notable = Vec::from_iter(attribute(&all, |_, own| own.share_of(&total) >= share_min).0);
         notable.sort_by(|(_, a), (_, b)| b.share_of(&total).total_cmp(&a.share_of(&total)));
         notable.truncate(query.rows_max);
         let notable = BTreeMap::from_iter(notable);
         let (rows, shown) = attribute(&all, |name, _| notable.contains_key(name));
-        Breakdown { total, rows, other: total.minus(shown) }
+        Breakdown { total, rows, other: total.minus(shown), prefix_len: query.prefix.len() }
     }
 
     /// Returns the newest record of the live key that was written last among those of a row, if it
@@ -284,8 +290,9 @@ impl View {
         });
     }
 
-    /// Visits one key of each group in key order, until the query's visits are used up.
+    /// With a fixed depth, visits one key of each group in key order, until the query's visits are used up.
     fn list_groups(&self, query: &Query<'_>, spans: &[(&[u8], Option<&[u8]>)], mut visit: impl FnMut(Entry<'_>)) {
+        let (Grouping::Depth(depth) | Grouping::Directories(depth)) = query.grouping else { return };
         let (mut visits, mut segment, mut segment_visits) = (0, None, 0);
         for &(start, end) in spans {
             let mut next = Some(start.to_vec());
@@ -299,7 +306,6 @@ impl View {
                     (segment, segment_visits) = (names.first().cloned(), 0);
                 }
                 (visits, segment_visits) = (visits + 1, segment_visits + 1);
-                let (Grouping::Depth(depth) | Grouping::Directories(depth)) = query.grouping else { return };
                 let skipped = match segment_visits > query.visits_max / VISITS_PER_SEGMENT_DIVISOR {
                     true => names.first(),
                     false => names.get(depth.wrapping_sub(1)),
@@ -335,7 +341,7 @@ mod tests {
 
     /// Returns each row's name, keys and writes, after checking that the parts add up.
     fn rows(store: &Store, query: Query<'_>) -> Vec<String> {
-        let Breakdown { total, rows, other } = store.view().usage(&query);
+        let Breakdown { total, rows, other, .. } = store.view().usage(&query);
         assert_eq!(rows.values().fold(other, |sum, row| sum.plus(*row)), total);
         let row = |(name, usage): (&Name, &Usage)| {
             let (key, star) = (String::from_utf8_lossy(&name.bytes), if name.is_key { "" } else { "*" });
@@ -358,6 +364,14 @@ mod tests {
         let (view, prefix) = (store.view(), Name { bytes: b"/r/maps/ci/".to_vec(), is_key: false });
         let last = view.last_record(&query, &view.usage(&query), &prefix).unwrap();
         assert_eq!(last.key(), b"/r/maps/ci/1999", "the busy key has its own row");
+    }
+
+    #[test]
+    fn too_many_causes_merge_into_their_prefix() {
+        let store = Store::new();
+        (0..500).for_each(|n| put(&store, &format!("/r/maps/{}/{n}", n % 50), 100));
+        put(&store, "/r/secrets/a/b", 4000);
+        assert_eq!(rows(&store, ALL), ["/r/maps/* 500 500", "/r/secrets/a/b 1 1"]);
     }
 
     #[test]

@@ -70,7 +70,7 @@ pub struct Fill {
     /// Live data plus history. etcd counts the size of its file instead, which a compaction does not
     /// reduce.
     pub used_bytes: u64,
-    /// Changes whenever a compaction frees space, and not with writes.
+    /// Changes when a compaction is requested and whenever it frees space, but not with writes.
     pub freed_mark: u64,
     /// True if any member has raised [`QUOTA_ALARM`](crate::state::QUOTA_ALARM).
     pub has_quota_alarm: bool,
@@ -315,7 +315,7 @@ impl Store {
         let used_bytes = data.space().bytes();
         Fill {
             used_bytes,
-            freed_mark: data.written_bytes.wrapping_sub(used_bytes),
+            freed_mark: data.written_bytes.wrapping_sub(used_bytes).wrapping_add_signed(data.compact_revision),
             has_quota_alarm: data.alarms.quota_owners().next().is_some(),
         }
     }

@@ -309,6 +309,10 @@ impl Proxy {
             let message = "a snapshot holds the keys outside the proxy's --namespace: save it from a member";
             return Status::permission_denied(message).into_http();
         }
+        if !self.namespace.is_empty() && request.uri().path().starts_with("/kelson_quota.") {
+            return Status::permission_denied("quotas ignore the proxy's --namespace: manage them on a member")
+                .into_http();
+        }
         let rewriters = self.namespace.rewriters(request.uri().path());
         let (mut parts, body) = request.into_parts();
         // The members must not take the proxy's certificate for the client's user. The check at

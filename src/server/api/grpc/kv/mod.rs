@@ -154,14 +154,14 @@ impl Kv {
     ) -> Result<Reply<pb::PutResponse>, Error> {
         let copies = Copies::of_put(self.node.store(), &request);
         let _copy_permit = self.quota.admit_copies(copies).await?;
+        validate::put(&request)?;
+        validate::size(&request, &self.limits)?;
         let cost = quota::put_cost(&request) + copies.bytes;
         if !self.quota.has_room(&[&request], cost) {
             let check = |guard: Authorizer<'_>| guard.check_put(&request);
             Box::pin(self.admit_when_full(credentials, check, &[&request], cost)).await?;
         }
         let _permit = self.quota.admit(cost).await?;
-        validate::put(&request)?;
-        validate::size(&request, &self.limits)?;
         let ApplyResult { revision, response } = self.access.propose(credentials, Command::Put(request)).await?;
         let extract = |response| match response {
             StateResponse::Put(response) => response,
@@ -231,6 +231,10 @@ impl Kv {
         }
         let (cost, puts) = (quota::txn_cost(&request) + copies.bytes, quota::puts_of(&request));
         if !self.quota.has_room(&puts, cost) {
+            // A request that is too large anyway must not raise the alarm.
+            if !credentials.is_replicator() {
+                validate::size(&request, &self.limits)?;
+            }
             let check = |guard: Authorizer<'_>| guard.check_txn(&request);
             Box::pin(self.admit_when_full(credentials, check, &puts, cost)).await?;
         }

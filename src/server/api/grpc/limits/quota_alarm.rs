@@ -15,6 +15,9 @@ use tokio::sync::Mutex;
 use crate::raft::Node;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The alarm outlasts its cause by this long. Scripts for etcd, and its tests, compact and then
+/// expect to disarm it.
+const CLEAR_DELAY: Duration = Duration::from_secs(5);
 /// Equals no `Fill::freed_mark` in practice. An alarm from before a restart is therefore cleared as
 /// soon as there is room, which a larger quota may have made.
 const UNKNOWN_MARK: u64 = u64::MAX;
@@ -55,13 +58,14 @@ impl QuotaAlarm {
     pub(crate) async fn run(&self) -> ! {
         let (node, store) = (&self.node, self.node.store());
         let (mut put_bytes, mut mark_without_alarm) = (store.sizes().put_bytes, UNKNOWN_MARK);
+        let mut outdated_since = None;
         loop {
             tokio::time::sleep(node.meter().clock.until_next(POLL_INTERVAL)).await;
             let (fill, own_id) = (store.fill(), node.status().member_id);
             let has_grown = std::mem::replace(&mut put_bytes, store.sizes().put_bytes) < put_bytes;
             let has_room = fill.used_bytes < self.quota_bytes;
             if !fill.has_quota_alarm {
-                mark_without_alarm = fill.freed_mark;
+                (mark_without_alarm, outdated_since) = (fill.freed_mark, None);
                 if !has_room && has_grown && node.voters().contains(&own_id) {
                     self.raise(QUOTA_ALARM, fill).await;
                 }
@@ -72,18 +76,20 @@ impl QuotaAlarm {
                 true => fill.freed_mark != self.raised_at_mark.load(Relaxed),
                 false => fill.freed_mark != mark_without_alarm && node.is_leader(),
             };
-            let mut alarms = store.stored_alarms().into_iter().filter(|alarm| alarm.alarm == QUOTA_ALARM).peekable();
-            let mut is_cleared = has_room && alarms.peek().is_some();
-            for alarm in alarms.filter(|_| has_room) {
-                is_cleared &=
-                    is_outdated(&alarm) && self.propose(AlarmAction::Deactivate, alarm.member_id, alarm.alarm).await;
+            let mut alarms = store.stored_alarms();
+            alarms.retain(|alarm| has_room && alarm.alarm == QUOTA_ALARM && is_outdated(alarm));
+            let now = node.meter().clock.now();
+            outdated_since = outdated_since.or(Some(now)).filter(|_| !alarms.is_empty());
+            if outdated_since.is_none_or(|since| now < since + CLEAR_DELAY) {
+                continue;
+            }
+            let mut is_cleared = true;
+            for alarm in alarms {
+                is_cleared &= self.propose(AlarmAction::Deactivate, alarm.member_id, alarm.alarm).await;
             }
             if is_cleared {
-                tracing::info!(
-                    used_bytes = fill.used_bytes,
-                    "the store is below its quota again; cleared alarm NOSPACE"
-                );
-                mark_without_alarm = fill.freed_mark;
+                tracing::info!(used_bytes = fill.used_bytes, "the store is below its quota; cleared alarm NOSPACE");
+                (mark_without_alarm, outdated_since) = (fill.freed_mark, None);
             }
         }
     }
