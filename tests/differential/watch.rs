@@ -23,6 +23,8 @@ const NO_WATCHER: i64 = -1;
 pub struct WatchStream {
     duplex: Duplex,
     active: BTreeSet<i64>,
+    /// The watchers that asked for progress notifications, which may come at any time.
+    notified: BTreeSet<i64>,
     /// Events and cancellations that each watcher has received since the last sync.
     received: BTreeMap<i64, Vec<Value>>,
     /// The revision up to which each watcher is complete, according to events and progress
@@ -51,6 +53,7 @@ impl WatchStream {
         Self {
             duplex: client.duplex("Watch/Watch"),
             active: BTreeSet::new(),
+            notified: BTreeSet::new(),
             received: BTreeMap::new(),
             newest: BTreeMap::new(),
             progress: 0,
@@ -66,7 +69,12 @@ impl WatchStream {
         let created = async {
             loop {
                 match self.next().await {
-                    Response::Created(created) => return created,
+                    Response::Created(created) => {
+                        if message["progress_notify"] == true && created["canceled"] != true {
+                            self.notified.insert(created["watch_id"].as_i64().unwrap_or(0));
+                        }
+                        return created;
+                    }
                     Response::Ended => return json!({"ended": self.ended}),
                     _ => {}
                 }
@@ -163,10 +171,16 @@ impl WatchStream {
             if !self.active.remove(&watch_id) {
                 self.violations.push(format!("a watcher that does not exist was canceled: {message}"));
             }
+            self.notified.remove(&watch_id);
             self.received.entry(watch_id).or_default().push(message);
             return Response::Canceled(watch_id);
         }
         if message.get("events").is_none() {
+            if self.notified.contains(&watch_id) {
+                let newest = self.newest.entry(watch_id).or_default();
+                *newest = (*newest).max(header);
+                return Response::Events;
+            }
             if watch_id != NO_WATCHER {
                 self.violations.push(format!("neither events nor an answer: {message}"));
             }

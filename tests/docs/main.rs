@@ -190,7 +190,7 @@ fn flags(text: &str) -> BTreeSet<&str> {
 fn documented_flags_and_metrics_exist() {
     let own = ["snapshot save", "snapshot status", "snapshot hashkv", "snapshot restore", "export etcd-data-dir"];
     let own = own.iter().chain(&["backup restore", "backup save", "migrate", "verify", "recover", "inspect"]);
-    let own = own.chain(&["history", "diff", "undo"]);
+    let own = own.chain(&["history", "diff", "undo", "usage"]);
     let own =
         own.chain(&["gateway start", "grpc-proxy start", "backup list", "explain", "top", "dev"]).map(|command| {
             let words: Vec<_> = command.split(' ').map(str::to_owned).collect();

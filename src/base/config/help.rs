@@ -28,6 +28,8 @@ pub const USAGE: &str = "Usage:
   kelson inspect DIRECTORY   Summarize a kelson or etcd data directory.
   kelson explain             Diagnose cluster problems and suggest fixes.
   kelson top                 Show live cluster status.
+  kelson usage               Show which keys take the space and the writes.
+  kelson quota COMMAND       Limit the size of key prefixes.
   kelson history KEY         List the versions of a key.
   kelson diff --prefix P     Compare a prefix at two revisions.
   kelson undo --prefix P     Write back an earlier state of a prefix.

@@ -239,6 +239,7 @@ fn metrics_reference_is_up_to_date() {
     metrics.disk.capacity_bytes.with_label_values::<&str>(&[]).set(1);
     metrics.peers.peer(1, 2);
     metrics.prefixes.set([("/a", [1; 5])]);
+    metrics.prefixes.set_quotas(&[Default::default()]);
     metrics.set_measure(crate::clock::Clock::system(), Vec::new);
     let text = metrics.render();
 

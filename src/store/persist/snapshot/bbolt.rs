@@ -237,10 +237,13 @@ pub fn read_kelson_bucket(reader: &SnapshotReader) -> io::Result<(AppliedState, 
 /// # Errors
 /// Fails if kelson's bucket is unreadable.
 pub fn prefix_quotas(reader: &SnapshotReader) -> io::Result<Vec<kelson_base::proto::quota::PrefixQuota>> {
-    match reader.bucket(Bucket::Kelson)? {
-        Some(_) => Ok(read_kelson_bucket(reader)?.1.prefix_quotas),
-        None => Ok(Vec::new()),
+    let Some(mut bucket) = reader.bucket(Bucket::Kelson)? else { return Ok(Vec::new()) };
+    while let Some((key, value)) = bucket.advance()? {
+        if key == META_KEY {
+            return Ok(Meta::decode(value).map_err(|error| invalid(error.to_string()))?.prefix_quotas);
+        }
     }
+    Ok(Vec::new())
 }
 
 /// A snapshot to be streamed to clients, without the trailing hash.

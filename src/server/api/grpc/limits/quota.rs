@@ -1,7 +1,7 @@
 //! Admits writes by the space that they need, before they are proposed.
 //!
 //! The store and each prefix with a quota are checked in the same way: a write passes if its cost,
-//! estimated as in etcd's `quota.go`, fits, or if it is [upkeep](super::upkeep). The check uses what
+//! estimated as in etcd's `quota.go`, fits, or if it is [upkeep]. The check uses what
 //! this member has applied, so the writes in flight can exceed a quota. A full store also raises an
 //! [alarm](super::quota_alarm).
 //!
