@@ -1,6 +1,5 @@
 //! `kelson quota`: sets, removes and lists the quotas of key prefixes.
 
-use bytes::Bytes;
 use kelson_base::config::go_parse::{byte_size, parse_bytes};
 use kelson_base::escape;
 use kelson_base::proto::quota::{ListRequest, PrefixQuota, QuotaStatus};
@@ -58,7 +57,7 @@ async fn set(matches: Matches) -> Result<(), ExitError> {
     if bytes == 0 {
         return Err(ExitError::args("the size must not be 0; to remove a quota, use kelson quota remove"));
     }
-    let (client, prefix) = (connect(&matches).await?, Bytes::from(matches.args[0].clone()));
+    let (client, prefix) = (connect(&matches).await?, matches.args[0].clone());
     change(&client, PrefixQuota { prefix: prefix.clone(), bytes }).await?;
     let mut quotas = fetch(&client).await?;
     quotas.retain(|quota| quota.prefix == prefix);
@@ -67,7 +66,7 @@ async fn set(matches: Matches) -> Result<(), ExitError> {
 
 async fn remove(matches: Matches) -> Result<(), ExitError> {
     matches.exact_args::<1>("expected a prefix")?;
-    let (client, prefix) = (connect(&matches).await?, Bytes::from(matches.args[0].clone()));
+    let (client, prefix) = (connect(&matches).await?, matches.args[0].clone());
     if !fetch(&client).await?.iter().any(|quota| quota.prefix == prefix) {
         return Err(ExitError::error(format!("{} has no quota; see kelson quota list", escape::name(&prefix))));
     }
