@@ -73,8 +73,8 @@ const COMMANDS: &[Subcommand] = &[
     ("inspect", "Summarize a data directory or a member's memory", inspect::run),
     ("verify", "Verify checksums, or compare members", |args| native::run(&[&ROOT, &verify::COMMAND], args)),
     ("recover", "Salvage a corrupt data directory", |args| native::run(&[&ROOT, &recover::COMMAND], args)),
-    ("gateway", "Run a TCP proxy", |args| command_line::start(&tcp_proxy::COMMAND, tcp_proxy::run, args)),
-    ("grpc-proxy", "Run a gRPC proxy", |args| command_line::start(&grpc_proxy::COMMAND, grpc_proxy::run, args)),
+    ("gateway", "", |args| command_line::start(&tcp_proxy::COMMAND, tcp_proxy::run, args)),
+    ("grpc-proxy", "", |args| command_line::start(&grpc_proxy::COMMAND, grpc_proxy::run, args)),
     ("completion", "", |args| native::run(&[&ROOT, &reference::completion::COMMAND], args)),
     ("man", "", |args| native::run(&[&ROOT, &reference::man::COMMAND], args)),
     ("version", "", |_| {

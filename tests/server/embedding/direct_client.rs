@@ -47,14 +47,14 @@ async fn call_each_method(client: &Client) -> [String; 9] {
 async fn outcomes(connect: fn(&Server) -> Client) -> (Vec<String>, Vec<String>) {
     let log = tempfile::NamedTempFile::new().unwrap();
     let mut config =
-        Config { max_request_bytes: 1000, quota_backend_bytes: Some(100_000), bcrypt_cost: 4, ..Config::for_test() };
+        Config { max_request_bytes: 20_000, quota_backend_bytes: Some(10_000), bcrypt_cost: 4, ..Config::for_test() };
     config.audit_log.path = Some(log.path().to_owned());
     let server = Server::start(config).await.unwrap();
     let client = connect(&server);
     let mut outcomes = Vec::from(call_each_method(&client).await);
     outcomes.push(outcome(client.put("", "v").await));
     outcomes.push(outcome(client.txn(Txn::when([]).then(vec![Op::get("k"); 129])).await));
-    for bytes in [2000, 200_000] {
+    for bytes in [30_000, 15_000] {
         outcomes.push(outcome(client.put("k", vec![0; bytes]).await));
     }
     enable_auth(&server).await;

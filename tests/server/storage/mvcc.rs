@@ -202,8 +202,8 @@ fn bytes_per_superseded_version(keys: u64, again: u64) -> u64 {
 #[test]
 fn flushed_superseded_versions_use_little_index_memory() {
     // A version takes about 15 bytes in the key index and 9 in its file's block index. A key's first
-    // superseded version also allocates their list.
-    for (keys, again, bytes_max) in [(10_000, 1, 60), (2000, 10, 30), (100, 200, 30), (1, 20_000, 30)] {
+    // superseded version also allocates their list, with its total size.
+    for (keys, again, bytes_max) in [(10_000, 1, 68), (2000, 10, 30), (100, 200, 30), (1, 20_000, 30)] {
         let bytes = bytes_per_superseded_version(keys, again);
         assert!((1..=bytes_max).contains(&bytes), "{bytes} bytes where {keys} keys are written again {again} times");
     }
