@@ -61,8 +61,10 @@ fn scan_sees_its_state_until_a_snapshot_replaces_it() {
 fn unloaded_store_frees_its_keys_and_serves_only_the_replacement() {
     let store = model(2);
     let hold = store.hold(&store.view(), 1);
+    let sizes = store.sizes();
     let unloaded = store.unload();
-    assert_eq!(store.sizes().keys, 0);
+    assert_eq!(store.try_view().unwrap().0.count(b"\0", b"\0"), 0);
+    assert_eq!(store.sizes(), sizes, "the quota still applies");
     assert!(store.held_view(&hold).is_none());
     std::thread::scope(|scope| {
         let reader = scope.spawn(|| store.hash_kv(0));
