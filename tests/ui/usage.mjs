@@ -16,6 +16,7 @@ const put = (key, value = 'value', lease) => call('kv/put', { key: base64(key), 
 test('a small busy key is listed among many large prefixes, and the table sorts and says that it is cut', async () => {
   const large = Array.from({ length: 62 }, (_, number) => ({ request_put: { key: base64(`/large/${number}/key`), value: base64('x'.repeat(10000)) } }));
   await call('kv/txn', { success: large });
+  await put('too small for a row');
   await page.visit(`${endpoint}/ui#/keys`);
   await page.shows('#prefixes thead', /live size\s+history\s+keys\s+writes\/s\s+watchers\s+last manager/);
   await page.click('#prefixes th button', 'writes/s');

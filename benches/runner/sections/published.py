@@ -72,5 +72,7 @@ def pod_puts(trial: Trial) -> Samples:
 
 def steady_nodes(trial: Trial) -> Samples:
     """The writes of 5,000 steady nodes, scaled from NVSentinel's simulation."""
-    loads = [(keys, rate, f"--prefix /registry/{name}/ {values}") for name, (keys, rate, values) in STEADY_NODES.items()]
+    loads = [
+        (keys, rate, f"--prefix /registry/{name}/ {values}") for name, (keys, rate, values) in STEADY_NODES.items()
+    ]
     return run(trial, "5,000 steady nodes", loads, NODES_PERIODS * trial.options.seconds, lambda _: None)

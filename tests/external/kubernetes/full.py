@@ -87,8 +87,9 @@ def first_cause(plane):
 
 
 def delete_namespace(plane, name):
-    plane.api.delete(f"/api/v1/namespaces/{name}")
-    wait_for(f"the end of {name}", lambda: all(it["metadata"]["name"] != name for it in plane.api.items("/api/v1/namespaces")))
+    path = "/api/v1/namespaces"
+    plane.api.delete(f"{path}/{name}")
+    wait_for(f"the end of {name}", lambda: all(it["metadata"]["name"] != name for it in plane.api.items(path)))
 
 
 def wait_for_writes(plane, name):
@@ -109,7 +110,7 @@ def run(plane, quota):
     wait_for_writes(plane, "after-history")
     print("ok a flood of history is named and refused, a namespace is deleted, and writes resume")
 
-    flood(lambda number: api.create(namespace_path("leak", "pods") + "?fieldManager=leaker", pod(f"p{number}", quota // 300)))
+    flood(lambda number: api.create(namespace_path("leak", "pods"), pod(f"p{number}", quota // 300)))
     equal(first_cause(plane)[0], "/registry/pods/leak/", "the cause:")
     delete_namespace(plane, "leak")
     wait_for_writes(plane, "after-pods")
