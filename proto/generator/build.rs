@@ -23,8 +23,14 @@ const CLIENT_PROTOS: [&str; 6] = [
 ];
 
 /// kelson's own protocols and other formats.
-const OTHER_PROTOS: [&str; 6] =
-    ["kelson/peer.proto", "kelson/quota.proto", "kelson/keys.proto", "other/kms.proto", "other/traces.proto", "other/profile.proto"];
+const OTHER_PROTOS: [&str; 6] = [
+    "kelson/peer.proto",
+    "kelson/quota.proto",
+    "kelson/keys.proto",
+    "other/kms.proto",
+    "other/traces.proto",
+    "other/profile.proto",
+];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     for directory in ["etcd", "kelson", "other"] {
